@@ -14,7 +14,7 @@ use imirror::repository::catalogue::{Catalogue, CatalogueSet};
 use imirror::repository::resolve::resolve;
 use rustix::time::{ClockId, clock_gettime};
 
-const PACKAGES: usize = 60_000;
+const PACKAGE_COUNT: usize = 60_000;
 
 fn main() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
@@ -25,13 +25,13 @@ fn main() -> io::Result<()> {
     let mut encoder = zstd::stream::write::Encoder::new(BufWriter::new(File::create(&zst)?), 3)?;
     write_primary(&mut encoder)?;
     encoder.finish()?.flush()?;
-    println!("{PACKAGES} packages, {} MB of XML", expanded / 1_000_000);
+    println!("{PACKAGE_COUNT} packages, {} MB of XML", expanded / 1_000_000);
 
     for list in [&gz, &zst] {
         let catalogue = list.with_extension("list");
-        let (idle, start) = (start_of_peak()?, cpu());
+        let (idle, start) = (start_of_peak()?, cpu_seconds());
         Catalogue::write(Family::Rpm, File::open(list)?, &catalogue)?;
-        let (seconds, peak) = (cpu() - start, peak()?.saturating_sub(idle));
+        let (seconds, peak) = (cpu_seconds() - start, peak_memory()?.saturating_sub(idle));
         let length = |path: &Path| path.metadata().map(|metadata| metadata.len() / 1_000_000);
         let name = list.file_name().unwrap_or_default().display();
         println!(
@@ -41,22 +41,22 @@ fn main() -> io::Result<()> {
             length(&catalogue)?
         );
     }
-    let start = cpu();
+    let start = cpu_seconds();
     let catalogue = Catalogue::open(&gz.with_extension("list"))?;
-    println!("opened in {:.3} s", cpu() - start);
-    let start = cpu();
+    println!("opened in {:.3} s", cpu_seconds() - start);
+    let start = cpu_seconds();
     let found = resolve(&CatalogueSet(vec![&catalogue]), catalogue.metadata(), None, &["package-590*"]);
     println!(
         "{} packages for a pattern, {} needs not met, in {:.2} s",
         found.packages.len(),
         found.missing.len(),
-        cpu() - start
+        cpu_seconds() - start
     );
     Ok(())
 }
 
 /// Returns the CPU time of this process, in seconds.
-fn cpu() -> f64 {
+fn cpu_seconds() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
@@ -64,10 +64,10 @@ fn cpu() -> f64 {
 /// Resets the peak memory counter and returns the current memory use, in KiB.
 fn start_of_peak() -> io::Result<u64> {
     std::fs::write("/proc/self/clear_refs", "5")?;
-    peak()
+    peak_memory()
 }
 
-fn peak() -> io::Result<u64> {
+fn peak_memory() -> io::Result<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     line.and_then(|line| line.split_ascii_whitespace().next()?.parse().ok()).ok_or_else(|| io::Error::other("no VmHWM"))
@@ -78,8 +78,8 @@ fn write_primary(out: &mut impl Write) -> io::Result<u64> {
     let mut length = 0;
     let mut text = String::new();
     text.push_str(r#"<?xml version="1.0" encoding="UTF-8"?><metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="60000">"#);
-    for i in 0..PACKAGES {
-        package(&mut text, i);
+    for i in 0..PACKAGE_COUNT {
+        write_package(&mut text, i);
         out.write_all(text.as_bytes())?;
         length += text.len() as u64;
         text.clear();
@@ -88,7 +88,7 @@ fn write_primary(out: &mut impl Write) -> io::Result<u64> {
     Ok(length)
 }
 
-fn package(out: &mut String, i: usize) {
+fn write_package(out: &mut String, i: usize) {
     let digest = blake3::hash(&i.to_le_bytes()).to_hex();
     let words =
         ["library", "for", "reading", "&amp;", "writing", "of", "files", "that", "programs", "in", "C++", "use"];
@@ -102,7 +102,7 @@ fn package(out: &mut String, i: usize) {
     // Each package depends on a few common packages and on several others.
     let needs: String = (1..12)
         .map(|n| {
-            let other = if n < 6 { n * 3 } else { (i * 31 + n * 7_919) % PACKAGES };
+            let other = if n < 6 { n * 3 } else { (i * 31 + n * 7_919) % PACKAGE_COUNT };
             entry(format!("lib{other}.so.{}(VERS_{0}.0)(64bit)", n % 8), "")
         })
         .chain([entry("rtld(GNU_HASH)".into(), ""), entry(format!("(package-{} or package-{})", i / 2, i / 3), "")])

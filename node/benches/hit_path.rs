@@ -10,15 +10,15 @@ use divan::{Bencher, black_box};
 use http::header::{HOST, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use imirror::cluster::site::Site;
-use imirror::config::{self, CacheSize, Freshness, OtherContent, Window};
+use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, OtherContent};
 use imirror::content::{KeyHash, Url};
 use imirror::family::{cache_key, classify};
-use imirror::fetch::{Options, Services};
+use imirror::fetch::{FetchOptions, Services};
 use imirror::os::clock::Clock;
-use imirror::proxy::{ClientRequest, Content, Proxy, ProxyResponse, RequestLineRef, range};
+use imirror::proxy::{ClientRequest, Proxy, ProxyResponse, RequestLineRef, ResponseContent, range};
 use imirror::repository::KnownRepositories;
 use imirror::store::{self, Head, ObjectPlan, Store};
-use imirror::telemetry::{AccessLog, Outcome, Record, Subject, Telemetry};
+use imirror::telemetry::{AccessLog, AccessRecord, Outcome, Subject, Telemetry};
 use imirror::upstream::{ListenAddress, Upstreams};
 use tokio::runtime::{Builder, Runtime};
 
@@ -33,41 +33,45 @@ fn main() {
 const SIZES: [u64; 3] = [4 * 1024, 20 * 1024, 1024 * 1024];
 
 /// A node without an HTTP server, with one cached object of each size.
-struct Node {
+struct BenchNode {
     runtime: Runtime,
     proxy: Proxy,
     clock: Clock,
     dir: tempfile::TempDir,
 }
 
-static NODE: LazyLock<Node> = LazyLock::new(|| {
+static NODE: LazyLock<BenchNode> = LazyLock::new(|| {
     let runtime = Builder::new_multi_thread().worker_threads(1).build().unwrap();
     let folder = tempfile::tempdir().unwrap();
     let clock = Clock::system();
     let dir = folder.path().to_owned();
     let size = CacheSize::Bytes(1 << 30);
-    let options = store::Options { dir, size, memory_size: 64 << 20, open_files: 1000, clock: clock.clone() };
+    let options = store::StoreOptions { dir, size, memory_size: 64 << 20, open_files: 1000, clock: clock.clone() };
     let store = Store::open(options).unwrap();
     let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
     let upstreams = Upstreams::new(&upstream, ListenAddress { port: 3142, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
-    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Immutable, other: OtherContent::Pass };
+    let freshness = Freshness {
+        metadata: FreshnessWindow::Revalidate,
+        package: FreshnessWindow::Immutable,
+        other: OtherContent::Pass,
+    };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let generations = Arc::default();
-    let options = Options { name: "lab1".into(), freshness, repos, generations, copy_rate: None };
+    let options = FetchOptions { name: "lab1".into(), freshness, repos, generations, copy_rate: None };
     let handles = Services::new(options, store, upstreams, Site::standalone(), telemetry, clock.clone()).unwrap();
     let proxy = Proxy::new(handles);
-    let node = Node { runtime, proxy, clock, dir: folder };
+    let node = BenchNode { runtime, proxy, clock, dir: folder };
     for size in SIZES {
         node.put(size);
         // A request on the normal path creates the fast path entry.
-        node.answer(size);
-        assert!(node.at_once(size).is_some());
+        node.respond(size);
+        assert!(node.fast_path_hit(size).is_some());
     }
     node
 });
 
-impl Node {
+impl BenchNode {
     fn put(&self, size: u64) {
         let url = url(size);
         let mut headers = HeaderMap::new();
@@ -83,18 +87,18 @@ impl Node {
         let plan =
             ObjectPlan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
         self.runtime.block_on(async {
-            let growing = self.proxy.handles().store.begin(plan).unwrap();
-            growing.write_at(0, &vec![7; size as usize]).unwrap();
-            growing.seal(size).unwrap();
-            growing.publish().unwrap();
+            let partial = self.proxy.services().store.begin_object(plan).unwrap();
+            partial.write_at(0, &vec![7; size as usize]).unwrap();
+            partial.seal(size).unwrap();
+            partial.publish().unwrap();
         });
     }
 
     /// Serves a request on the normal path.
-    fn answer(&self, size: u64) -> ProxyResponse {
+    fn respond(&self, size: u64) -> ProxyResponse {
         let url = url(size);
         let (method, uri, headers) = request(size);
-        let line = RequestLineRef::of(&method, &uri, &headers).map(RequestLineRef::to_line);
+        let line = RequestLineRef::from_request(&method, &uri, &headers).map(RequestLineRef::to_line);
         let asked = ClientRequest {
             method,
             key: cache_key(&url),
@@ -108,9 +112,9 @@ impl Node {
     }
 
     /// Serves a request on the fast path.
-    fn at_once(&self, size: u64) -> Option<ProxyResponse> {
+    fn fast_path_hit(&self, size: u64) -> Option<ProxyResponse> {
         let (method, uri, headers) = request(size);
-        let line = RequestLineRef::of(&method, &uri, &headers)?;
+        let line = RequestLineRef::from_request(&method, &uri, &headers)?;
         self.proxy.fast_path_hit(line, self.clock.now()).map(|found| found.response())
     }
 
@@ -119,19 +123,19 @@ impl Node {
     }
 }
 
-fn text(size: u64) -> String {
+fn url_text(size: u64) -> String {
     format!("http://example.org/debian/pool/main/p/package/package_{size}-1_amd64.deb")
 }
 
 fn url(size: u64) -> Url {
-    Url::parse(&text(size)).unwrap()
+    Url::parse(&url_text(size)).unwrap()
 }
 
 fn request(size: u64) -> (Method, Uri, HeaderMap) {
     let mut headers = HeaderMap::new();
     headers.insert(HOST, HeaderValue::from_static("example.org"));
     headers.insert("user-agent", HeaderValue::from_static("Debian APT-HTTP/1.3 (2.6.1)"));
-    (Method::GET, text(size).parse().unwrap(), headers)
+    (Method::GET, url_text(size).parse().unwrap(), headers)
 }
 
 #[divan::bench(args = SIZES)]
@@ -139,12 +143,12 @@ fn plain_hit_at_once(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     let (method, uri, headers) = request(size);
     bencher.bench(|| {
-        let line = RequestLineRef::of(black_box(&method), &uri, &headers).unwrap();
+        let line = RequestLineRef::from_request(black_box(&method), &uri, &headers).unwrap();
         let now = node.clock.now();
         let found = node.proxy.fast_path_hit(line, now).unwrap();
-        node.proxy.takes(&found, now);
+        node.proxy.try_record_hit(&found, now);
         let reply = found.response();
-        assert!(matches!(reply.content, Content::Stored(..)));
+        assert!(matches!(reply.content, ResponseContent::Stored(..)));
         reply
     });
 }
@@ -154,17 +158,17 @@ fn plain_hit_at_once(bencher: Bencher<'_, '_>, size: u64) {
 fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     let agent = "Debian APT-HTTP/1.3 (2.6.1)";
-    let text = format!("GET {} HTTP/1.1\r\nHost: example.org\r\nUser-Agent: {agent}\r\n\r\n", text(size));
+    let text = format!("GET {} HTTP/1.1\r\nHost: example.org\r\nUser-Agent: {agent}\r\n\r\n", url_text(size));
     bencher.bench(|| {
         let mut headers = [httparse::EMPTY_HEADER; 16];
         let mut request = httparse::Request::new(&mut headers);
         assert!(request.parse(black_box(text.as_bytes())).unwrap().is_complete());
         let headers = request.headers.iter().map(|header| (header.name, header.value));
-        let line = RequestLineRef::read(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
+        let line = RequestLineRef::from_parts(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
         let now = node.clock.now();
         let found = node.proxy.fast_path_hit(line, now).unwrap();
-        assert!(found.hot.blob.ready_in(&(0..size), now).is_some());
-        node.proxy.takes(&found, now);
+        assert!(found.hot.blob.ready_bytes_in(&(0..size), now).is_some());
+        node.proxy.try_record_hit(&found, now);
         found
     });
 }
@@ -173,7 +177,7 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
 fn hit_the_long_way(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     bencher.bench(|| {
-        let reply = node.answer(black_box(size));
+        let reply = node.respond(black_box(size));
         assert!(matches!(reply.outcome, Outcome::Hit | Outcome::MemoryHit));
         reply
     });
@@ -213,7 +217,7 @@ fn parse_classify_and_key() -> (Url, KeyHash) {
 
 #[divan::bench]
 fn look_up_hot(bencher: Bencher<'_, '_>) {
-    let (store, key) = (&NODE.proxy.handles().store, NODE.key(SIZES[1]));
+    let (store, key) = (&NODE.proxy.services().store, NODE.key(SIZES[1]));
     bencher.bench(|| store.lookup_hot(black_box(&key)).unwrap());
 }
 
@@ -223,24 +227,24 @@ fn look_up_hot(bencher: Bencher<'_, '_>) {
 fn look_up_in_the_index(bencher: Bencher<'_, '_>) {
     let node = &*NODE;
     let absent = KeyHash([0x55; 16]);
-    bencher.bench(|| node.runtime.block_on(node.proxy.handles().store.lookup(black_box(absent))).unwrap());
+    bencher.bench(|| node.runtime.block_on(node.proxy.services().store.lookup(black_box(absent))).unwrap());
 }
 
 #[divan::bench(args = SIZES)]
 fn bytes_ready(bencher: Bencher<'_, '_>, size: u64) {
-    let hot = NODE.proxy.handles().store.lookup_hot(&NODE.key(size)).unwrap();
-    bencher.bench(|| hot.blob.ready(black_box(0..size), NODE.clock.now()).unwrap());
+    let hot = NODE.proxy.services().store.lookup_hot(&NODE.key(size)).unwrap();
+    bencher.bench(|| hot.blob.ready_bytes(black_box(0..size), NODE.clock.now()).unwrap());
 }
 
 #[divan::bench(args = [1, 16, 256])]
 fn select_ranges(bencher: Bencher<'_, '_>, count: u64) {
     let specs: Vec<_> = (0..count).map(|i| format!("{}-{}", i * 4000, i * 4000 + 999)).collect();
     let header = format!("bytes={}", specs.join(","));
-    bencher.bench(|| match range::parse(black_box(&header), SIZES[2]) {
-        range::Ranges::Several(ranges) => {
-            range::multipart(&ranges, SIZES[2], Some("application/zip"), b"seed").unwrap().1.remaining()
+    bencher.bench(|| match range::parse_range_header(black_box(&header), SIZES[2]) {
+        range::RequestedRanges::Several(ranges) => {
+            range::multipart_body(&ranges, SIZES[2], Some("application/zip"), b"seed").unwrap().1.remaining()
         }
-        range::Ranges::One(range) => Some(range.end - range.start),
+        range::RequestedRanges::One(range) => Some(range.end - range.start),
         other => panic!("{other:?}"),
     });
 }
@@ -250,7 +254,7 @@ fn ledger_entry(bencher: Bencher<'_, '_>, with_access_log: bool) {
     let path = NODE.dir.path().join("access.log");
     let log = with_access_log.then(|| AccessLog::open(config::AccessLog::Squid, &path).unwrap().unwrap());
     let telemetry = Telemetry::new(log);
-    let record = Record {
+    let record = AccessRecord {
         finished: NODE.clock.now(),
         elapsed: Duration::from_micros(150),
         client: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7)),

@@ -20,18 +20,18 @@ use imirror::cluster::endpoint;
 use imirror::cluster::identity::{Identity, SERVER_NAME};
 use imirror::cluster::site::Site;
 use imirror::cluster::transfer::{KnownContent, ObjectRequest, PeerResponse, TransferTimeouts, send_request};
-use imirror::config::{self, CacheSize, Freshness, OtherContent, Window};
+use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, OtherContent};
 use imirror::content::Url;
 use imirror::family::Class;
 use imirror::fetch::{self, Fetcher, Services};
 use imirror::os::clock::Clock;
 use imirror::repository::KnownRepositories;
-use imirror::server::peer::{Limits, PeerService, TransferOutcome};
-use imirror::store::{Head, ObjectPlan, Options, Store};
+use imirror::server::peer::{PeerService, TransferLimits, TransferOutcome};
+use imirror::store::{Head, ObjectPlan, Store, StoreOptions};
 use imirror::telemetry::Telemetry;
 use imirror::upstream::{ListenAddress, Upstreams};
 use imirror_protocol::token::Token;
-use imirror_protocol::transfer::Want;
+use imirror_protocol::transfer::RequestedPart;
 use imirror_protocol::{Key, NodeId};
 use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use rustix::time::{ClockId, clock_gettime};
@@ -44,32 +44,32 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 type Stream = Join<RecvStream, SendStream>;
 
 /// The first byte of a stream selects what the server sends back.
-const BARE: u8 = 0;
-const TRANSFER: u8 = 1;
-const PROCESSOR_TIME: u8 = 2;
+const RAW_STREAM: u8 = 0;
+const TRANSFER_STREAM: u8 = 1;
+const CPU_TIME_STREAM: u8 = 2;
 
 /// The size of the small object, in bytes.
-const SMALL: u64 = 4096;
+const SMALL_OBJECT_BYTES: u64 = 4096;
 
 /// How many times the small object is requested.
-const QUESTIONS: usize = 2000;
+const REQUEST_COUNT: usize = 2000;
 
 /// The size of each read and write on a raw stream, in bytes.
-const PIECE: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
-const SERVE: &str = "serve";
+const SERVER_ARGUMENT: &str = "serve";
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     let dir = tempfile::tempdir().unwrap();
-    if arguments.first().is_some_and(|first| first == SERVE) {
+    if arguments.first().is_some_and(|first| first == SERVER_ARGUMENT) {
         return serve(dir.path(), arguments[1].parse().unwrap());
     }
     let number = |index: usize, default: u64| arguments.get(index).map_or(default, |text| text.parse().unwrap());
     let (size, rounds) = (number(0, 1024) << 20, number(1, 5));
     let program = std::env::current_exe().unwrap();
     let mut command = Command::new(program);
-    command.args([SERVE, &size.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command.args([SERVER_ARGUMENT, &size.to_string()]).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut address = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut address).unwrap();
@@ -80,21 +80,21 @@ fn main() {
 }
 
 async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
-    let connection = open(dir).connect(server, SERVER_NAME).unwrap().await.unwrap();
+    let connection = open_endpoint(dir).connect(server, SERVER_NAME).unwrap().await.unwrap();
     println!("{} MiB over loopback, with mutual TLS; round 0 is not counted", size >> 20);
     for round in 0..=rounds {
-        for kind in [BARE, TRANSFER] {
-            let (own, theirs, begun) = (processor_time(), processor_time_of(&connection).await, Instant::now());
+        for kind in [RAW_STREAM, TRANSFER_STREAM] {
+            let (own, theirs, begun) = (cpu_time(), server_cpu_time(&connection).await, Instant::now());
             match kind {
-                BARE => receive_bare(&connection, size).await,
+                RAW_STREAM => receive_raw(&connection, size).await,
                 _ => receive_object(&connection, size).await,
             }
             let took = begun.elapsed().as_secs_f64();
-            let (own, theirs) = (processor_time() - own, processor_time_of(&connection).await - theirs);
+            let (own, theirs) = (cpu_time() - own, server_cpu_time(&connection).await - theirs);
             let gb = size as f64 / 1e9;
             println!(
                 "{round} {:8} {:.2} GB/s; processor seconds per GB: {:.2} to send, {:.2} to receive",
-                if kind == BARE { "bare" } else { "transfer" },
+                if kind == RAW_STREAM { "bare" } else { "transfer" },
                 gb / took,
                 theirs.as_secs_f64() / gb,
                 own.as_secs_f64() / gb
@@ -106,36 +106,36 @@ async fn measure(dir: &Path, server: SocketAddr, size: u64, rounds: u64) {
 }
 
 async fn first_bytes(dir: &Path, connection: &Connection) {
-    let (store, _) = store(dir, SMALL);
+    let (store, _) = store(dir, SMALL_OBJECT_BYTES);
     let (mut bare, mut peer, mut own) = (Vec::new(), Vec::new(), Vec::new());
-    for _ in 0..QUESTIONS {
+    for _ in 0..REQUEST_COUNT {
         let begun = Instant::now();
-        processor_time_of(connection).await;
+        server_cpu_time(connection).await;
         bare.push(begun.elapsed());
         let begun = Instant::now();
-        receive_object(connection, SMALL).await;
+        receive_object(connection, SMALL_OBJECT_BYTES).await;
         peer.push(begun.elapsed());
         let begun = Instant::now();
-        let entry = store.lookup(url(SMALL).key_hash()).await.unwrap().unwrap();
-        let bytes = store.open_blob(&entry).await.unwrap().bytes(0..SMALL).await.unwrap();
+        let entry = store.lookup(url(SMALL_OBJECT_BYTES).key_hash()).await.unwrap().unwrap();
+        let bytes = store.open_blob(&entry).await.unwrap().read_bytes(0..SMALL_OBJECT_BYTES).await.unwrap();
         own.push(begun.elapsed());
-        assert_eq!(bytes.len() as u64, SMALL);
+        assert_eq!(bytes.len() as u64, SMALL_OBJECT_BYTES);
     }
     for (name, mut times) in [("bare question", bare), ("object at a peer", peer), ("object here", own)] {
         times.sort_unstable();
-        println!("{name:16} {:?} (p50), {:?} (p99)", times[QUESTIONS / 2], times[QUESTIONS * 99 / 100]);
+        println!("{name:16} {:?} (p50), {:?} (p99)", times[REQUEST_COUNT / 2], times[REQUEST_COUNT * 99 / 100]);
     }
 }
 
-async fn stream(connection: &Connection, kind: u8) -> Stream {
+async fn open_stream(connection: &Connection, kind: u8) -> Stream {
     let (mut send, receive) = connection.open_bi().await.unwrap();
     send.write_all(&[kind]).await.unwrap();
     join(receive, send)
 }
 
-async fn receive_bare(connection: &Connection, size: u64) {
-    let mut stream = stream(connection, BARE).await;
-    let (mut buffer, mut got) = (BytesMut::with_capacity(PIECE), 0);
+async fn receive_raw(connection: &Connection, size: u64) {
+    let mut stream = open_stream(connection, RAW_STREAM).await;
+    let (mut buffer, mut got) = (BytesMut::with_capacity(CHUNK_BYTES), 0);
     while stream.read_buf(&mut buffer).await.unwrap() > 0 {
         got += buffer.len() as u64;
         buffer.clear();
@@ -146,29 +146,30 @@ async fn receive_bare(connection: &Connection, size: u64) {
 async fn receive_object(connection: &Connection, size: u64) {
     let request = ObjectRequest {
         key: Key(url(size).key_hash().0),
-        known: KnownContent::Nothing,
-        want: Want::Content,
+        known_content: KnownContent::Nothing,
+        want: RequestedPart::Content,
         spans: Vec::new(),
     };
     let timeout = TransferTimeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(60) };
-    let reply = send_request(NodeId([1; 16]), stream(connection, TRANSFER).await, &request, timeout).await.unwrap();
+    let reply =
+        send_request(NodeId([1; 16]), open_stream(connection, TRANSFER_STREAM).await, &request, timeout).await.unwrap();
     let PeerResponse::Finished(mut incoming) = reply else { panic!("{reply:?}") };
     let mut got = 0;
-    while let Some((_, bytes)) = incoming.next().await.unwrap() {
+    while let Some((_, bytes)) = incoming.next_chunk().await.unwrap() {
         got += bytes.len() as u64;
     }
     assert_eq!(got, size);
 }
 
-async fn processor_time_of(connection: &Connection) -> Duration {
-    Duration::from_nanos(stream(connection, PROCESSOR_TIME).await.read_u64().await.unwrap())
+async fn server_cpu_time(connection: &Connection) -> Duration {
+    Duration::from_nanos(open_stream(connection, CPU_TIME_STREAM).await.read_u64().await.unwrap())
 }
 
 /// Runs the serving node.
 fn serve(dir: &Path, size: u64) {
     let service = service(dir, size);
     runtime().block_on(async {
-        let endpoint = open(dir);
+        let endpoint = open_endpoint(dir);
         println!("{}", endpoint.local_addr().unwrap());
         let served = async {
             let connection = endpoint.accept().await.unwrap().accept().unwrap().await.unwrap();
@@ -176,7 +177,7 @@ fn serve(dir: &Path, size: u64) {
                 let service = service.clone();
                 tokio::spawn(async move {
                     let kind = receive.read_u8().await.unwrap();
-                    answer(kind, join(receive, send), service, size).await;
+                    handle_stream(kind, join(receive, send), service, size).await;
                 });
             }
         };
@@ -185,42 +186,46 @@ fn serve(dir: &Path, size: u64) {
     });
 }
 
-async fn answer(kind: u8, mut stream: Stream, service: PeerService, size: u64) {
+async fn handle_stream(kind: u8, mut stream: Stream, service: PeerService, size: u64) {
     match kind {
-        BARE => {
-            let (piece, mut left) = (vec![7; PIECE], size);
+        RAW_STREAM => {
+            let (piece, mut left) = (vec![7; CHUNK_BYTES], size);
             while left > 0 {
-                let length = left.min(PIECE as u64);
+                let length = left.min(CHUNK_BYTES as u64);
                 stream.write_all(&piece[..length as usize]).await.unwrap();
                 left -= length;
             }
             stream.shutdown().await.unwrap();
         }
-        TRANSFER => assert_eq!(service.serve(NodeId([1; 16]), stream).await, TransferOutcome::Sent),
-        _ => stream.write_u64(processor_time().as_nanos() as u64).await.unwrap(),
+        TRANSFER_STREAM => assert_eq!(service.serve(NodeId([1; 16]), stream).await, TransferOutcome::Sent),
+        _ => stream.write_u64(cpu_time().as_nanos() as u64).await.unwrap(),
     }
 }
 
 fn service(dir: &Path, size: u64) -> PeerService {
     let (store, clock) = store(dir, size);
-    put(&store, SMALL);
+    put(&store, SMALL_OBJECT_BYTES);
     let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
     let upstreams = Upstreams::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     let telemetry = Telemetry::new(None);
-    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Revalidate, other: OtherContent::Pass };
+    let freshness = Freshness {
+        metadata: FreshnessWindow::Revalidate,
+        package: FreshnessWindow::Revalidate,
+        other: OtherContent::Pass,
+    };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
     let options =
-        fetch::Options { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
+        fetch::FetchOptions { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
     let services =
         Services::new(options, store, upstreams, Site::standalone(), telemetry.clone(), clock.clone()).unwrap();
-    PeerService::new(Fetcher::new(services), telemetry, clock, Limits::default())
+    PeerService::new(Fetcher::new(services), telemetry, clock, TransferLimits::default())
 }
 
 /// Creates a store that holds one object of `size` bytes.
 fn store(directory: &Path, size: u64) -> (Store, Clock) {
     let clock = Clock::system();
     let (dir, room) = (directory.join("cache"), CacheSize::Bytes(4 * size + (1 << 30)));
-    let options = Options { dir, size: room, memory_size: 16 << 20, open_files: 16, clock: clock.clone() };
+    let options = StoreOptions { dir, size: room, memory_size: 16 << 20, open_files: 16, clock: clock.clone() };
     let store = Store::open(options).unwrap();
     put(&store, size);
     (store, clock)
@@ -231,14 +236,14 @@ fn put(store: &Store, size: u64) {
     let (url, total) = (url(size), Some(size));
     let key = url.key_hash();
     let plan = ObjectPlan { url, key, class: Class::Package, head, total, digest: None, confirmed_at: None };
-    let growing = store.begin(plan).unwrap();
+    let partial = store.begin_object(plan).unwrap();
     let piece: Vec<u8> = (0..1u32 << 20).map(|i| (i.wrapping_mul(0x9E37_79B9) >> 24) as u8).collect();
     for at in (0..size).step_by(piece.len()) {
-        growing.write_at(at, &piece[..piece.len().min((size - at) as usize)]).unwrap();
+        partial.write_at(at, &piece[..piece.len().min((size - at) as usize)]).unwrap();
     }
-    growing.hash_available().unwrap();
-    growing.seal(size).unwrap();
-    growing.publish().unwrap();
+    partial.hash_available().unwrap();
+    partial.seal(size).unwrap();
+    partial.publish().unwrap();
 }
 
 /// Returns the URL of the object that has this size.
@@ -246,7 +251,7 @@ fn url(size: u64) -> Url {
     Url::parse(&format!("http://example.org/{size}.iso")).unwrap()
 }
 
-fn open(dir: &Path) -> Endpoint {
+fn open_endpoint(dir: &Path) -> Endpoint {
     let identity = Identity::load(dir, &Token::from_entropy([7; 20])).unwrap();
     endpoint::open(&identity, SocketAddr::from(([127, 0, 0, 1], 0)), &Arc::default()).unwrap()
 }
@@ -256,7 +261,7 @@ fn runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap()
 }
 
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }

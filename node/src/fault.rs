@@ -149,10 +149,10 @@ impl Fault {
         Self::new(Cause::Status { host: host.into(), status: status.as_u16(), retry_after })
     }
 
-    /// Classifies a failed file operation. `what` names the operation and the file.
-    pub fn disk(what: impl fmt::Display, error: &std::io::Error) -> Self {
+    /// Classifies a failed file operation. `operation` names the operation and the file.
+    pub fn disk(operation: impl fmt::Display, error: &std::io::Error) -> Self {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-        let detail: Arc<str> = format!("{what}: {error}").into();
+        let detail: Arc<str> = format!("{operation}: {error}").into();
         Self::new(match error.kind() {
             StorageFull | QuotaExceeded => Cause::DiskFull { detail },
             _ => Cause::Disk { detail },

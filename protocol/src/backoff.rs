@@ -32,14 +32,14 @@ impl Backoffs {
         out: &mut Outbox,
     ) {
         if self.record(now, upstream, time) {
-            peers.for_each(|peer| out.send(peer, Message::LeaveAlone(upstream, seconds(time))));
+            peers.for_each(|peer| out.send(peer, Message::BackOff(upstream, seconds(time))));
         }
     }
 
     /// Sends the active backoff periods to a newly connected peer.
     pub(crate) fn peer_connected(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
         for (upstream, until) in self.0.iter().filter(|(_, until)| **until > now) {
-            out.send(peer, Message::LeaveAlone(*upstream, seconds(until.since(now))));
+            out.send(peer, Message::BackOff(*upstream, seconds(until.since(now))));
         }
     }
 
@@ -84,7 +84,7 @@ mod tests {
         let (mut left_alone, mut out) = (Backoffs::default(), Outbox::default());
         let node = |number| NodeId([number; 16]);
         let peers = || [node(2), node(3)].into_iter();
-        let told = |peer, seconds| (node(peer), Message::LeaveAlone(UPSTREAM, seconds));
+        let told = |peer, seconds| (node(peer), Message::BackOff(UPSTREAM, seconds));
         left_alone.start(at(0), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
         left_alone.start(at(1), (UPSTREAM, Duration::from_secs(60)), peers(), &mut out);
         assert_eq!(out.messages(), [told(2, 60), told(3, 60)]);

@@ -23,7 +23,7 @@ use crate::membership::{Contact, Membership};
 use crate::message::{ADDRESSES_MAX, Head, Message, TopRequests, VERSION, VERSION_OLDEST};
 use crate::outbox::Outbox;
 use crate::output::Output;
-use crate::popularity::{Counter, NAME_HALF_LIFE, Popularity};
+use crate::popularity::{DecayingCounter, NAME_HALF_LIFE, Popularity};
 use crate::purge::Purges;
 use crate::random::Random;
 use crate::replicas::InventoryReplicas;
@@ -51,7 +51,7 @@ use profile::Profile;
 use self_connection::SelfConnections;
 
 /// The housekeeping interval.
-const TICK: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between timer-driven checks for due dials and inventory requests.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Events that can trigger dials or inventory requests are batched for this long. Each check of all peers costs CPU
@@ -132,7 +132,7 @@ pub struct Cluster {
     /// Connections on which the peer presented this node's own certificate.
     self_connections: SelfConnections,
     /// Counts how often peers have reported a higher incarnation of this node than its current one.
-    usurped: Counter,
+    usurped: DecayingCounter,
     /// The remaining budget for sending member lists, in bytes.
     lists: usize,
 
@@ -185,7 +185,7 @@ impl Cluster {
         let contact = Contact { node: own, incarnation, address: config.addresses.first().copied() };
         let membership = Membership::new(contact, Random::seeded(random.next()));
         let mut dialling = Dialler::default();
-        config.seeds.iter().for_each(|seed| dialling.seed(now, *seed));
+        config.seeds.iter().for_each(|seed| dialling.add_seed(now, *seed));
         let head = Head {
             node: own,
             epoch: incarnation,
@@ -200,7 +200,7 @@ impl Cluster {
         // Peers receive the initial `Head` when they connect, so only later versions need to be gossiped.
         let mut heads = Heads::default();
         heads.record(now, head, 0);
-        let tick_at = now + random.jitter(TICK / 2);
+        let tick_at = now + random.jitter(TICK_INTERVAL / 2);
         Self {
             own,
             now,
@@ -216,8 +216,8 @@ impl Cluster {
             profiles: BTreeMap::new(),
             placements: Placements::default(),
             self_connections: SelfConnections::default(),
-            usurped: Counter::new(now),
-            lists: members::LISTS_MAX,
+            usurped: DecayingCounter::new(now),
+            lists: members::MEMBER_LIST_BURST_BYTES,
             inventory: Inventory::new(incarnation),
             head,
             head_at: None,
@@ -302,7 +302,7 @@ impl Cluster {
             }
             Input::Addresses(addresses) => self.addresses_changed(addresses),
             Input::Connected { peer, connection, address, dialled } => {
-                self.connected(peer, connection, address, dialled);
+                self.peer_connected(peer, connection, address, dialled);
             }
             Input::DialFailed(address) => self.dial_failed(address),
             Input::Disconnected { peer, connection } => {
@@ -317,30 +317,30 @@ impl Cluster {
             Input::Stored(key) => self.set_cached(key, true),
             Input::Removed(key) => self.set_cached(key, false),
             Input::Load { load, free_space, bytes } => self.set_load(load, free_space, bytes),
-            Input::UsesUplink(is_used) => self.uplink.set_in_use(is_used, self.peers.greeted(), &mut self.out),
+            Input::UsesUplink(is_used) => self.uplink.set_in_use(is_used, self.peers.greeted_peers(), &mut self.out),
             Input::BackOff { upstream, time } => {
-                self.backoffs.start(now, (upstream, time), self.peers.greeted(), &mut self.out);
+                self.backoffs.start(now, (upstream, time), self.peers.greeted_peers(), &mut self.out);
             }
-            Input::Requested(key) => self.replication.requested(now, key, 1),
-            Input::RequestedOften { key, times } => self.replication.requested(now, key, times),
+            Input::Requested(key) => self.replication.record_requests(now, key, 1),
+            Input::RequestedOften { key, times } => self.replication.record_requests(now, key, times),
             Input::RequestedName { name, amount } => self.requested_name(&name, amount),
             Input::RequestLease { key, broken } => self.held.push((key, broken)),
-            Input::Progress(key) => self.leases.progressed(now, key),
-            Input::Ended { key, stored } => self.leases.ended(&context, key, stored, &mut self.out),
+            Input::Progress(key) => self.leases.record_progress(now, key),
+            Input::Ended { key, stored } => self.leases.end_download(&context, key, stored, &mut self.out),
             Input::QueryFreshness { key, age } => self.revalidations.query(&context, key, age, &mut self.out),
             Input::Revalidated { key, version, ago } => {
                 self.revalidations.report(&context, key, version, ago, &mut self.out);
             }
             Input::Purge { id, target: what, cause, response } => {
-                let peers: Vec<NodeId> = self.peers.greeted().collect();
+                let peers: Vec<NodeId> = self.peers.greeted_peers().collect();
                 let members = peers.iter().copied().filter(|peer| self.is_live(*peer)).collect();
                 self.purges.issue(now, (id, what, cause), response, (peers, members), &mut self.out);
             }
             Input::Purged { id, objects } => self.purges.report_applied(id, objects, &mut self.out),
             Input::RequestStarted(peer) => self.health.request_started(now, peer),
             Input::RequestFinished { peer, outcome } => self.record_outcome(peer, outcome),
-            Input::Copied { key, done } => self.copied(key, done),
-            Input::Drain(draining) => self.drain(draining),
+            Input::Copied { key, done } => self.handle_copy_finished(key, done),
+            Input::Drain(draining) => self.set_draining(draining),
             Input::Offer(key) => self.offer(key),
             Input::Leave => self.leave(),
         }
@@ -390,13 +390,13 @@ impl Cluster {
             return false;
         }
         let unknown = |member: &NodeId| !self.peers.has_sent_head(*member) || !self.replicas.is_current(*member);
-        !self.introduced || self.membership.live().keys().any(unknown)
+        !self.introduced || self.membership.live_members().keys().any(unknown)
     }
 
     /// Runs the housekeeping tasks, once per second.
     fn tick(&mut self) {
         let now = self.now;
-        self.tick_at = now + TICK;
+        self.tick_at = now + TICK_INTERVAL;
         self.ticks += 1;
         self.dial_at = now;
         self.leases.expire(now);
@@ -414,7 +414,7 @@ impl Cluster {
         self.out.send(to, message);
     }
 
-    fn draining(&self) -> bool {
+    fn is_draining(&self) -> bool {
         self.head.draining
     }
 }

@@ -17,21 +17,21 @@ const OPEN_MAX: usize = 16;
 const UNKNOWN_MAX: usize = 256;
 /// The maximum total number of addresses.
 const ADDRESSES_MAX: usize = 8192;
-const FIRST_RETRY: Duration = Duration::from_millis(500);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest retry delay during the first `PERSISTENT` failures. It is short so that a partitioned site reconnects
 /// quickly.
-const LATER_RETRY: Duration = Duration::from_secs(8);
+const LATER_RETRY_DELAY: Duration = Duration::from_secs(8);
 const PERSISTENT: u32 = 60;
-const LAST_RETRY: Duration = Duration::from_secs(60);
+const LAST_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// A dial is considered failed if the driver reports no result within this time.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between dials to two addresses of one peer (RFC 8305, section 5). With simultaneous connections, the two
 /// sides could disagree about which is newest, and each would close the one that the other keeps.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of remembered addresses at which this node has reached itself.
 const OWN_MAX: usize = 64;
 /// An address is dropped if it has not been reported for this long and its peer is not connected.
-const STALE: Duration = Duration::from_secs(3600);
+const STALE_AFTER: Duration = Duration::from_secs(3600);
 /// The node with the higher ID waits this long before dialling, so that most pairs of nodes dial only once.
 const HIGHER_ID_DELAY: Duration = Duration::from_millis(400);
 
@@ -68,7 +68,7 @@ struct Candidate {
 
 impl Dialler {
     /// Adds a seed address from the configuration.
-    pub(crate) fn seed(&mut self, now: Instant, address: SocketAddr) {
+    pub(crate) fn add_seed(&mut self, now: Instant, address: SocketAddr) {
         self.put(address, Some(Candidate { seed: true, ..Candidate::new(now, None) }));
     }
 
@@ -84,7 +84,7 @@ impl Dialler {
                 candidate.peer = peer;
             }
             // The address was announced again, so the node may be back. Retry soon.
-            candidate.next = candidate.next.min(now + FIRST_RETRY);
+            candidate.next = candidate.next.min(now + FIRST_RETRY_DELAY);
             self.put(address, Some(candidate));
             return;
         }
@@ -103,8 +103,8 @@ impl Dialler {
             return;
         }
         let next = now + dial_delay(own, peer);
-        let known = self.candidates.get(&address).copied();
-        let candidate = known.unwrap_or(Candidate { next, ..Candidate::new(now, None) });
+        let existing = self.candidates.get(&address).copied();
+        let candidate = existing.unwrap_or(Candidate { next, ..Candidate::new(now, None) });
         self.put(address, Some(Candidate { peer: Some(peer), verified: true, heard: now, ..candidate }));
     }
 
@@ -123,7 +123,7 @@ impl Dialler {
 
     /// Schedules a quick retry of all known addresses of a peer whose connection was lost.
     pub(crate) fn disconnected(&mut self, now: Instant, peer: NodeId, random: &mut Random) {
-        self.change_all(peer, |candidate| candidate.next = now + random.jitter(FIRST_RETRY / 4));
+        self.change_all(peer, |candidate| candidate.next = now + random.jitter(FIRST_RETRY_DELAY / 4));
     }
 
     /// Records a failed dial and schedules a retry. Returns the peer that was expected at `address`.
@@ -131,8 +131,8 @@ impl Dialler {
         let candidate = *self.candidates.get(&address)?;
         self.open.remove(&address);
         let failures = candidate.failures.saturating_add(1);
-        let pause = (FIRST_RETRY * (1 << failures.min(8)) / 2).min(LATER_RETRY);
-        let pause = if failures > PERSISTENT { LAST_RETRY } else { pause };
+        let pause = (FIRST_RETRY_DELAY * (1 << failures.min(8)) / 2).min(LATER_RETRY_DELAY);
+        let pause = if failures > PERSISTENT { LAST_RETRY_DELAY } else { pause };
         self.put(address, Some(Candidate { failures, next: now + random.jitter(pause), ..candidate }));
         candidate.peer
     }
@@ -162,7 +162,7 @@ impl Dialler {
     /// Drops stale addresses. Calling this occasionally is enough.
     pub(crate) fn expire(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
         let stale = |candidate: &Candidate| {
-            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.heard) >= STALE
+            !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.heard) >= STALE_AFTER
         };
         let stale = self.candidates.iter().filter(|(_, candidate)| stale(candidate)).map(|(address, _)| *address);
         stale.collect::<Vec<_>>().into_iter().for_each(|address| self.put(address, None));
@@ -179,7 +179,7 @@ impl Dialler {
     }
 
     /// Returns the addresses to dial now, and marks those dials as open.
-    pub(crate) fn due(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) -> Vec<SocketAddr> {
+    pub(crate) fn due_addresses(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) -> Vec<SocketAddr> {
         let late: Vec<SocketAddr> =
             self.open.iter().filter(|(_, until)| **until <= now).map(|(address, _)| *address).collect();
         for address in late {
@@ -196,7 +196,7 @@ impl Dialler {
             } else if let Some(turn) = peer.and_then(|peer| self.next_attempt(now, peer)) {
                 self.due.set(address, Some(turn));
             } else {
-                self.open.insert(address, now + TIMEOUT);
+                self.open.insert(address, now + DIAL_TIMEOUT);
                 dials.push(address);
             }
         }
@@ -205,9 +205,10 @@ impl Dialler {
 
     /// Returns when the next address of `peer` can be dialled, or `None` if no delay is needed.
     fn next_attempt(&self, now: Instant, peer: NodeId) -> Option<Instant> {
-        let is_its = |address: &SocketAddr| self.candidates.get(address).is_some_and(|known| known.peer == Some(peer));
+        let is_its =
+            |address: &SocketAddr| self.candidates.get(address).is_some_and(|existing| existing.peer == Some(peer));
         let left = self.open.iter().filter(|(address, _)| is_its(address)).map(|(_, until)| until.since(now)).max()?;
-        let wait = (left + ATTEMPT_DELAY).saturating_sub(TIMEOUT);
+        let wait = (left + ATTEMPT_DELAY).saturating_sub(DIAL_TIMEOUT);
         (!wait.is_zero()).then(|| now + wait)
     }
 
@@ -283,8 +284,8 @@ mod tests {
         let mut dialling = Dialler::default();
         (0..5000).for_each(|number| dialling.discovered(at(u64::from(number)), OWN, address(number), None));
         assert_eq!(dialling.candidates.len(), UNKNOWN_MAX);
-        assert_eq!(dialling.due(at(5000), |_| false).len(), OPEN_MAX);
-        assert_eq!(dialling.due(at(5000), |_| false).len(), 0);
+        assert_eq!(dialling.due_addresses(at(5000), |_| false).len(), OPEN_MAX);
+        assert_eq!(dialling.due_addresses(at(5000), |_| false).len(), 0);
     }
 
     #[test]
@@ -293,10 +294,10 @@ mod tests {
         dialling.discovered(at(0), OWN, address(1), None);
         let mut now = at(0);
         for _ in 0..100 {
-            assert_eq!(dialling.due(now, |_| false), [address(1)]);
+            assert_eq!(dialling.due_addresses(now, |_| false), [address(1)]);
             dialling.failed(now, address(1), &mut random);
             let next = dialling.deadline().unwrap();
-            assert!(next > now && next.since(now) <= LAST_RETRY * 3 / 2);
+            assert!(next > now && next.since(now) <= LAST_RETRY_DELAY * 3 / 2);
             now = next;
         }
     }
@@ -307,24 +308,24 @@ mod tests {
         let peer = NodeId([1; 16]);
         dialling.add_member_address(at(0), OWN, peer, address(1));
         assert!(dialling.addresses_of(peer).eq([address(1)]));
-        assert!(dialling.due(at(0), |_| true).is_empty());
-        assert!(dialling.due(at(9000), |_| false).is_empty(), "nothing was said of it");
+        assert!(dialling.due_addresses(at(0), |_| true).is_empty());
+        assert!(dialling.due_addresses(at(9000), |_| false).is_empty(), "nothing was said of it");
         dialling.disconnected(at(9000), peer, &mut random);
-        assert_eq!(dialling.due(at(9200), |_| false), [address(1)]);
+        assert_eq!(dialling.due_addresses(at(9200), |_| false), [address(1)]);
         // The address is eventually dialled again even if the disconnection is never reported.
         dialling.connected(at(9300), peer, address(1));
-        assert!(dialling.due(at(9300), |_| true).is_empty());
-        assert_eq!(dialling.due(at(69_300), |_| false), [address(1)]);
+        assert!(dialling.due_addresses(at(9300), |_| true).is_empty());
+        assert_eq!(dialling.due_addresses(at(69_300), |_| false), [address(1)]);
     }
 
     #[test]
     fn dial_without_a_result_is_repeated() {
         let mut dialling = Dialler::default();
         (0..40).for_each(|number| dialling.discovered(at(0), OWN, address(number), None));
-        let first = dialling.due(at(0), |_| false);
+        let first = dialling.due_addresses(at(0), |_| false);
         assert_eq!((first.len(), dialling.deadline()), (OPEN_MAX, Some(at(10_000))));
         let more: BTreeSet<SocketAddr> =
-            [10_000, 20_000].into_iter().flat_map(|time| dialling.due(at(time), |_| false)).collect();
+            [10_000, 20_000].into_iter().flat_map(|time| dialling.due_addresses(at(time), |_| false)).collect();
         assert_eq!(more.len(), 24 + 8, "those that waited come before those that were tried");
     }
 
@@ -335,21 +336,21 @@ mod tests {
         dialling.add_member_address(at(0), OWN, peers[0], address(1));
         dialling.add_member_address(at(0), OWN, peers[1], address(1));
         assert_eq!(dialling.addresses_of(peers[0]).count(), 0, "it has moved out");
-        dialling.expire(at(0) + STALE, |_| false);
+        dialling.expire(at(0) + STALE_AFTER, |_| false);
         assert!(dialling.peer_addresses.is_empty() && dialling.deadline().is_none());
     }
 
     #[test]
     fn address_flood_keeps_seeds_and_skips_own_addresses() {
         let mut dialling = Dialler::default();
-        dialling.seed(at(0), address(9999));
+        dialling.add_seed(at(0), address(9999));
         dialling.mark_own(address(7));
         (0..5000).for_each(|number| {
             dialling.discovered(at(1), OWN, address(number), Some(NodeId([(number % 250) as u8 + 1; 16])));
         });
         assert_eq!(dialling.candidates.len(), UNKNOWN_MAX + 1);
         assert!(dialling.candidates.contains_key(&address(9999)) && !dialling.candidates.contains_key(&address(7)));
-        dialling.expire(at(0) + STALE * 2, |_| false);
+        dialling.expire(at(0) + STALE_AFTER * 2, |_| false);
         assert_eq!(dialling.candidates.len(), 1);
     }
 
@@ -357,11 +358,11 @@ mod tests {
     fn addresses_of_one_peer_are_staggered_until_one_connects() {
         let (mut dialling, peer) = (Dialler::default(), NodeId([9; 16]));
         (1..=3).for_each(|number| dialling.discovered(at(0), OWN, address(number), Some(peer)));
-        assert_eq!(dialling.due(at(0), |_| false).len(), 1);
+        assert_eq!(dialling.due_addresses(at(0), |_| false).len(), 1);
         assert_eq!(dialling.deadline(), Some(at(0) + ATTEMPT_DELAY));
-        let second = dialling.due(at(250), |_| false);
+        let second = dialling.due_addresses(at(250), |_| false);
         assert_eq!(second.len(), 1, "the first may lead nowhere");
         dialling.connected(at(260), peer, second[0]);
-        assert_eq!(dialling.due(at(500), |_| true), []);
+        assert_eq!(dialling.due_addresses(at(500), |_| true), []);
     }
 }

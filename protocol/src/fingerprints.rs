@@ -63,7 +63,7 @@ impl Geometry {
     }
 
     /// Returns the number of pages.
-    pub const fn pages(self) -> usize {
+    pub const fn page_count(self) -> usize {
         1 << self.page_bits
     }
 
@@ -90,7 +90,7 @@ impl FingerprintTable {
     /// Creates an empty table. `geometry` must be valid.
     pub fn new(geometry: Geometry) -> Self {
         debug_assert!(geometry.is_valid(), "geometries from outside are checked at the wire");
-        Self { geometry, pages: vec![Page::default(); geometry.pages()], len: 0 }
+        Self { geometry, pages: vec![Page::default(); geometry.page_count()], len: 0 }
     }
 
     /// Adds one occurrence of `hash`. Returns false if its bucket is full, which does not happen with random hashes.
@@ -124,7 +124,7 @@ impl FingerprintTable {
     }
 
     /// Returns the checksum of the page at `index`, or zero if `index` is out of range.
-    pub fn sum(&self, index: usize) -> u64 {
+    pub fn page_checksum(&self, index: usize) -> u64 {
         self.pages.get(index).map_or(0, |page| page.sum)
     }
 
@@ -145,11 +145,11 @@ impl FingerprintTable {
 
     /// Returns whether the table is too full to keep its false positive rate and should be replaced by a larger one.
     pub const fn is_overfull(&self) -> bool {
-        self.len > self.geometry.pages() * self.geometry.buckets as usize * LOAD_MAX
+        self.len > self.geometry.page_count() * self.geometry.buckets as usize * LOAD_MAX
     }
 
     /// Returns the memory used by the table, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         let page = |page: &Page| size_of::<Page>() + page.counts.len() + page.remainders.capacity() * 2;
         self.pages.iter().map(page).sum::<usize>() + size_of::<Self>()
     }
@@ -157,7 +157,7 @@ impl FingerprintTable {
 
 impl Page {
     /// Builds a page from `hashes`, which must all belong to the same page.
-    pub fn of(geometry: Geometry, hashes: impl IntoIterator<Item = u64>) -> Self {
+    pub fn from_hashes(geometry: Geometry, hashes: impl IntoIterator<Item = u64>) -> Self {
         let mut page = Self::default();
         for hash in hashes {
             page.insert(geometry, hash);
@@ -187,7 +187,7 @@ impl Page {
     }
 
     /// Returns the counts, remainders and checksum in the form that [`Self::from_parts`] accepts.
-    pub fn parts(&self) -> (&[u8], Vec<u8>, u64) {
+    pub fn to_parts(&self) -> (&[u8], Vec<u8>, u64) {
         let remainders = self.remainders.iter().flat_map(|remainder| remainder.to_le_bytes()).collect();
         (&self.counts, remainders, self.sum)
     }
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
     use crate::random::Random;
 
-    fn filled(count: u64, random: &mut Random) -> (FingerprintTable, Vec<u64>) {
+    fn filled_table(count: u64, random: &mut Random) -> (FingerprintTable, Vec<u64>) {
         let mut table = FingerprintTable::new(Geometry::for_count(count));
         let hashes: Vec<u64> = (0..count).map(|_| random.next()).collect();
         assert!(hashes.iter().all(|hash| table.insert(*hash)));
@@ -260,15 +260,15 @@ mod tests {
 
     #[test]
     fn a_million_keys_take_little_more_than_two_megabytes() {
-        let (table, hashes) = filled(1_000_000, &mut Random::seeded(1));
-        assert!(table.bytes() < 2_500_000, "{}", table.bytes());
+        let (table, hashes) = filled_table(1_000_000, &mut Random::seeded(1));
+        assert!(table.size_bytes() < 2_500_000, "{}", table.size_bytes());
         assert!(hashes.iter().all(|hash| table.contains(*hash)));
     }
 
     #[test]
     fn full_table_keeps_the_false_positive_bound() {
         let mut random = Random::seeded(2);
-        let (mut table, _) = filled(100_000, &mut random);
+        let (mut table, _) = filled_table(100_000, &mut random);
         while !table.is_overfull() {
             table.insert(random.next());
         }
@@ -281,7 +281,7 @@ mod tests {
         for count in [0, 1, 63, 64, 1000, 1024, 5000, 1_000_000] {
             let geometry = Geometry::for_count(count);
             assert!(geometry.is_valid());
-            let free_space = geometry.pages() * usize::from(geometry.buckets) * LOAD_MAX;
+            let free_space = geometry.page_count() * usize::from(geometry.buckets) * LOAD_MAX;
             assert!(free_space as u64 >= count + count / 2, "{count}: {free_space}");
         }
         assert!(Geometry::for_count(u64::MAX).is_valid());
@@ -292,7 +292,7 @@ mod tests {
         for page_bits in 0..=8 {
             let geometry = Geometry { page_bits, buckets: 9 };
             let mut next = 0u64;
-            for page in 0..geometry.pages() {
+            for page in 0..geometry.page_count() {
                 let (first, last) = geometry.hashes_of(page);
                 assert_eq!(first, next);
                 assert_eq!((geometry.page_of(first), geometry.page_of(last)), (page, page));
@@ -338,8 +338,8 @@ mod tests {
         #[test]
         fn pages_round_trip_through_the_wire_form(hashes in prop::collection::vec(any::<u64>(), 0..200)) {
             let geometry = Geometry { page_bits: 0, buckets: 20 };
-            let page = Page::of(geometry, hashes);
-            let (counts, remainders, sum) = page.parts();
+            let page = Page::from_hashes(geometry, hashes);
+            let (counts, remainders, sum) = page.to_parts();
             prop_assert_eq!(Page::from_parts(geometry, counts, &remainders, sum), Some(page.clone()));
         }
 

@@ -17,9 +17,9 @@ use crate::rendezvous::coordinator;
 use crate::time::Instant;
 
 /// Timeout for the coordinator's first response.
-const TIMEOUT: Duration = Duration::from_millis(50);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(50);
 /// How long a node waits for another node's revalidation before it contacts upstream itself.
-const WAIT: Duration = Duration::from_secs(5);
+const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of revalidations that a coordinator remembers.
 const KNOWN_MAX: usize = 16 * 1024;
 /// How long a coordinator remembers a revalidation.
@@ -32,14 +32,14 @@ const WAITING_MAX: usize = 256;
 pub(crate) struct Revalidations {
     /// The coordinator and the deadline of each pending query. The coordinator can be this node.
     pending: BTreeMap<Key, (NodeId, Instant)>,
-    known: BTreeMap<Key, RevalidationState>,
+    states: BTreeMap<Key, RevalidationState>,
 }
 
 #[derive(Clone, Debug, Default)]
 struct RevalidationState {
     confirmed: Option<(Version, Instant, NodeId)>,
     /// The node that is revalidating, and the deadline for its result.
-    asking: Option<(NodeId, Instant)>,
+    revalidator: Option<(NodeId, Instant)>,
     waiting: Vec<NodeId>,
 }
 
@@ -49,8 +49,8 @@ impl Revalidations {
         match coordinator(key, context.coordinators.iter().copied()) {
             _ if self.pending.len() >= KNOWN_MAX => out.push(Output::Revalidate(key)),
             Some(home) if home != context.own => {
-                self.pending.insert(key, (home, context.now + TIMEOUT));
-                out.send(home, Message::Confirm(key, millis(age)));
+                self.pending.insert(key, (home, context.now + QUERY_TIMEOUT));
+                out.send(home, Message::FreshnessQuery(key, millis(age)));
             }
             _ => {
                 let response = self.decide(context.now, context.own, key, age);
@@ -95,7 +95,7 @@ impl Revalidations {
         out: &mut Outbox,
     ) {
         match coordinator(key, context.coordinators.iter().copied()) {
-            Some(home) if home != context.own => out.send(home, Message::Confirmed(key, version, millis(ago))),
+            Some(home) if home != context.own => out.send(home, Message::Revalidated(key, version, millis(ago))),
             _ => self.handle_report(context, context.own, key, version, millis(ago), out),
         }
     }
@@ -111,17 +111,17 @@ impl Revalidations {
         out: &mut Outbox,
     ) {
         let now = context.now;
-        if self.known.len() >= KNOWN_MAX && !self.known.contains_key(&key) {
+        if self.states.len() >= KNOWN_MAX && !self.states.contains_key(&key) {
             return;
         }
-        let known = self.known.entry(key).or_default();
-        known.asking = known.asking.filter(|(node, _)| *node != from);
-        let waiting = core::mem::take(&mut known.waiting);
+        let state = self.states.entry(key).or_default();
+        state.revalidator = state.revalidator.filter(|(node, _)| *node != from);
+        let waiting = core::mem::take(&mut state.waiting);
         if let Some(version) = version {
             let before = Duration::from_millis(u64::from(ago));
             let requested_at = Instant::from_micros(now.as_micros().saturating_sub(before.as_micros() as u64));
-            if known.confirmed.is_none_or(|(_, at, _)| at <= requested_at) {
-                known.confirmed = Some((version, requested_at, from));
+            if state.confirmed.is_none_or(|(_, at, _)| at <= requested_at) {
+                state.confirmed = Some((version, requested_at, from));
             }
         }
         for node in waiting {
@@ -155,17 +155,17 @@ impl Revalidations {
 
     /// Drops expired revalidations. Calling this once per second is enough.
     pub(crate) fn expire(&mut self, now: Instant) {
-        self.known.retain(|_, known| {
-            let remembered = known.confirmed.is_some_and(|(_, at, _)| now.since(at) < RETENTION);
-            remembered || known.asking.is_some_and(|(_, until)| now < until)
+        self.states.retain(|_, state| {
+            let remembered = state.confirmed.is_some_and(|(_, at, _)| now.since(at) < RETENTION);
+            remembered || state.revalidator.is_some_and(|(_, until)| now < until)
         });
     }
 
     fn resolve(&mut self, now: Instant, coordinator: NodeId, key: Key, response: Freshness, out: &mut Outbox) {
         match response {
-            Freshness::Yourself => out.push(Output::Revalidate(key)),
+            Freshness::Revalidate => out.push(Output::Revalidate(key)),
             Freshness::Wait => {
-                self.pending.insert(key, (coordinator, now + WAIT));
+                self.pending.insert(key, (coordinator, now + REVALIDATION_TIMEOUT));
             }
             Freshness::Known { version, age, by } => {
                 out.push(Output::Fresh { key, version, age: Duration::from_millis(u64::from(age)), by });
@@ -174,22 +174,22 @@ impl Revalidations {
     }
 
     fn decide(&mut self, now: Instant, requester: NodeId, key: Key, age: Duration) -> Freshness {
-        if self.known.len() >= KNOWN_MAX && !self.known.contains_key(&key) {
-            return Freshness::Yourself;
+        if self.states.len() >= KNOWN_MAX && !self.states.contains_key(&key) {
+            return Freshness::Revalidate;
         }
-        let known = self.known.entry(key).or_default();
-        if let Some((version, at, by)) = known.confirmed.filter(|(_, at, _)| now.since(*at) <= age) {
+        let state = self.states.entry(key).or_default();
+        if let Some((version, at, by)) = state.confirmed.filter(|(_, at, _)| now.since(*at) <= age) {
             return Freshness::Known { version, age: millis(now.since(at)), by };
         }
-        let others = known.asking.is_some_and(|(node, until)| node != requester && now < until);
-        if others && known.waiting.len() < WAITING_MAX {
-            if !known.waiting.contains(&requester) {
-                known.waiting.push(requester);
+        let others = state.revalidator.is_some_and(|(node, until)| node != requester && now < until);
+        if others && state.waiting.len() < WAITING_MAX {
+            if !state.waiting.contains(&requester) {
+                state.waiting.push(requester);
             }
             return Freshness::Wait;
         }
-        known.asking = Some((requester, now + WAIT));
-        Freshness::Yourself
+        state.revalidator = Some((requester, now + REVALIDATION_TIMEOUT));
+        Freshness::Revalidate
     }
 }
 
@@ -221,19 +221,19 @@ mod tests {
             coordinator.handle_query(at(0), node(requester), KEY, 1000, &mut out);
         }
         let responses: Vec<_> = out.messages().into_iter().map(|(_, message)| message).collect();
-        assert_eq!(responses[0], Message::Freshness(KEY, Freshness::Yourself));
+        assert_eq!(responses[0], Message::Freshness(KEY, Freshness::Revalidate));
         assert!(responses[1..].iter().all(|response| *response == Message::Freshness(KEY, Freshness::Wait)));
         let context = LeaseContext { now: at(300), own: node(1), coordinators: &coordinators };
         coordinator.handle_report(&context, node(2), KEY, Some(VERSION), 250, &mut out);
-        let known = Message::Freshness(KEY, Freshness::Known { version: VERSION, age: 250, by: node(2) });
-        assert_eq!(out.messages(), [3, 4, 5].map(|requester| (node(requester), known.clone())));
+        let state = Message::Freshness(KEY, Freshness::Known { version: VERSION, age: 250, by: node(2) });
+        assert_eq!(out.messages(), [3, 4, 5].map(|requester| (node(requester), state.clone())));
         coordinator.handle_query(at(500), node(6), KEY, 1000, &mut out);
         assert_eq!(
             out.messages()[0].1,
             Message::Freshness(KEY, Freshness::Known { version: VERSION, age: 450, by: node(2) })
         );
         coordinator.handle_query(at(1051), node(6), KEY, 1000, &mut out);
-        assert_eq!(out.messages()[0].1, Message::Freshness(KEY, Freshness::Yourself));
+        assert_eq!(out.messages()[0].1, Message::Freshness(KEY, Freshness::Revalidate));
     }
 
     #[test]
@@ -251,7 +251,10 @@ mod tests {
             &mut out,
         );
         let responses: Vec<_> = out.messages().into_iter().map(|(_, message)| message).collect();
-        assert_eq!(responses, [Message::Freshness(KEY, Freshness::Yourself), Message::Freshness(KEY, Freshness::Wait)]);
+        assert_eq!(
+            responses,
+            [Message::Freshness(KEY, Freshness::Revalidate), Message::Freshness(KEY, Freshness::Wait)]
+        );
     }
 
     #[test]

@@ -15,7 +15,7 @@ use crate::time::Instant;
 use crate::wire::ExtendedVec;
 
 /// The interval between gossip rounds.
-const ROUND: Duration = Duration::from_millis(200);
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of members contacted in each round.
 const FANOUT: usize = 3;
 
@@ -50,12 +50,12 @@ impl Heads {
         news
     }
 
-    pub(crate) fn of(&self, node: NodeId) -> Option<&Head> {
+    pub(crate) fn get(&self, node: NodeId) -> Option<&Head> {
         self.newest.get(&node)
     }
 
     /// Drops the `Head` of a node that is gone. The node sends a new one if it returns.
-    pub(crate) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn remove(&mut self, node: NodeId) {
         self.newest.remove(&node);
         self.rumours.remove(&node);
     }
@@ -65,16 +65,17 @@ impl Heads {
     }
 
     /// Runs a gossip round if one is due, preferring the most recent updates.
-    pub(crate) fn round(&mut self, now: Instant, connected: &[NodeId], random: &mut Random, out: &mut Outbox) {
+    pub(crate) fn gossip_round(&mut self, now: Instant, connected: &[NodeId], random: &mut Random, out: &mut Outbox) {
         if self.rumours.is_empty() || now < self.next_round {
             return;
         }
-        self.next_round = now + ROUND;
+        self.next_round = now + ROUND_INTERVAL;
         let mut freshest: Vec<(u8, NodeId)> = self.rumours.iter().map(|(node, rounds)| (*rounds, *node)).collect();
         freshest.sort_unstable_by_key(|(rounds, node)| (core::cmp::Reverse(*rounds), *node));
         freshest.truncate(HEADS_MAX);
-        let message =
-            Message::Heads(ExtendedVec::of(freshest.iter().filter_map(|(_, node)| self.newest.get(node).copied())));
+        let message = Message::Heads(ExtendedVec::truncated(
+            freshest.iter().filter_map(|(_, node)| self.newest.get(node).copied()),
+        ));
         for peer in random.pick(connected, FANOUT) {
             out.send(peer, message.clone());
         }
@@ -115,7 +116,7 @@ mod tests {
         assert!(heads.record(now, Head { beat: 2, ..head }, 9));
         let mut rounds = 0;
         while let Some(at) = heads.deadline() {
-            heads.round(at, &[NodeId([2; 16])], &mut random, &mut out);
+            heads.gossip_round(at, &[NodeId([2; 16])], &mut random, &mut out);
             rounds += 1;
         }
         assert_eq!((rounds, out.messages().len()), (3, 3));

@@ -9,12 +9,12 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::{Key, NodeId, affinity};
-use crate::popularity::{Counter, REQUEST};
+use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
 use crate::time::Instant;
 
 /// The result of a request to a peer for an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// The peer sent the requested data. The value is the time to the first byte.
     Served(Duration),
     /// The peer did not have the object.
@@ -31,7 +31,7 @@ pub enum Outcome {
 
 /// The peers from which an object can be downloaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct FetchPlan {
     /// The peers to try, best first. If the list is empty or [`Self::is_sole`] is true, request a download lease
     /// instead.
     pub sources: Vec<Source>,
@@ -39,7 +39,7 @@ pub struct Plan {
     pub keep: bool,
 }
 
-impl Plan {
+impl FetchPlan {
     /// Returns whether exactly one other node has the object. The caller should then still request a download lease:
     /// other nodes may need the object at the same time, and the key's coordinator knows which of them can relay it.
     pub fn is_sole(&self) -> bool {
@@ -56,8 +56,8 @@ pub struct Source {
     pub hedge_after: Duration,
 }
 
-/// A peer whose penalty exceeds this is tried last. Penalties are in units of `REQUEST` and halve every minute.
-const PENALTY_THRESHOLD: u32 = 4 * REQUEST;
+/// A peer whose penalty exceeds this is tried last. Penalties are in units of `REQUEST_WEIGHT` and halve every minute.
+const PENALTY_THRESHOLD: u32 = 4 * REQUEST_WEIGHT;
 /// How long a peer that sent corrupt data is excluded as a source.
 const BAN_DURATION: Duration = Duration::from_secs(600);
 /// A time to first byte below this carries no penalty.
@@ -76,7 +76,7 @@ pub(crate) struct PeerHealth {
 
 #[derive(Clone, Debug)]
 struct PeerStats {
-    penalty: Counter,
+    penalty: DecayingCounter,
     /// The number of this node's open requests to the peer.
     open: u32,
     busy_until: Instant,
@@ -90,42 +90,47 @@ impl PeerHealth {
         Self { own, peers: BTreeMap::new() }
     }
 
-    fn of(&mut self, now: Instant, peer: NodeId) -> &mut PeerStats {
-        let default =
-            || PeerStats { penalty: Counter::new(now), open: 0, busy_until: now, banned_until: now, first_byte: None };
+    fn stats_mut(&mut self, now: Instant, peer: NodeId) -> &mut PeerStats {
+        let default = || PeerStats {
+            penalty: DecayingCounter::new(now),
+            open: 0,
+            busy_until: now,
+            banned_until: now,
+            first_byte: None,
+        };
         self.peers.entry(peer).or_insert_with(default)
     }
 
     pub(crate) fn request_started(&mut self, now: Instant, peer: NodeId) {
-        self.of(now, peer).open += 1;
+        self.stats_mut(now, peer).open += 1;
     }
 
-    pub(crate) fn request_finished(&mut self, now: Instant, peer: NodeId, outcome: Outcome) {
-        let stats = self.of(now, peer);
+    pub(crate) fn request_finished(&mut self, now: Instant, peer: NodeId, outcome: RequestOutcome) {
+        let stats = self.stats_mut(now, peer);
         stats.open = stats.open.saturating_sub(1);
         match outcome {
-            Outcome::Served(first) => {
+            RequestOutcome::Served(first) => {
                 let smooth = stats.first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
                 stats.first_byte = Some((smooth, now));
             }
             // The penalty is small because fingerprints occasionally give false positives.
-            Outcome::NotHere => stats.penalty.add(now, REQUEST / 4),
-            Outcome::Busy => stats.busy_until = now + Duration::from_secs(1),
-            Outcome::Stalled | Outcome::Broken => stats.penalty.add(now, 8 * REQUEST),
-            Outcome::Wrong => stats.banned_until = now + BAN_DURATION,
+            RequestOutcome::NotHere => stats.penalty.add(now, REQUEST_WEIGHT / 4),
+            RequestOutcome::Busy => stats.busy_until = now + Duration::from_secs(1),
+            RequestOutcome::Stalled | RequestOutcome::Broken => stats.penalty.add(now, 8 * REQUEST_WEIGHT),
+            RequestOutcome::Wrong => stats.banned_until = now + BAN_DURATION,
         }
     }
 
     /// Penalises a peer after a failed dial or a lost connection.
-    pub(crate) fn unreachable(&mut self, now: Instant, peer: NodeId) {
-        let stats = self.of(now, peer);
+    pub(crate) fn mark_unreachable(&mut self, now: Instant, peer: NodeId) {
+        let stats = self.stats_mut(now, peer);
         stats.open = 0;
-        stats.penalty.add(now, 8 * REQUEST);
+        stats.penalty.add(now, 8 * REQUEST_WEIGHT);
     }
 
     /// Clears the penalty of a peer that is reachable again.
-    pub(crate) fn reachable(&mut self, now: Instant, peer: NodeId) {
-        self.of(now, peer).penalty = Counter::new(now);
+    pub(crate) fn mark_reachable(&mut self, now: Instant, peer: NodeId) {
+        self.stats_mut(now, peer).penalty = DecayingCounter::new(now);
     }
 
     pub(crate) fn forget(&mut self, now: Instant, peer: NodeId) {
@@ -208,16 +213,16 @@ mod tests {
     fn idle_peers_rank_first_and_unreachable_peers_last() {
         let mut health = PeerHealth::new(OWN);
         assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
-        health.unreachable(NOW, NodeId([2; 16]));
+        health.mark_unreachable(NOW, NodeId([2; 16]));
         assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [3, 1, 2]);
-        health.reachable(NOW, NodeId([2; 16]));
+        health.mark_reachable(NOW, NodeId([2; 16]));
         assert_eq!(order(&health, NOW, &[(1, 200), (2, 0), (3, 100)]), [2, 3, 1]);
     }
 
     #[test]
     fn peer_that_sent_corrupt_data_is_temporarily_excluded() {
         let mut health = PeerHealth::new(OWN);
-        health.request_finished(NOW, NodeId([1; 16]), Outcome::Wrong);
+        health.request_finished(NOW, NodeId([1; 16]), RequestOutcome::Wrong);
         health.forget(NOW, NodeId([1; 16]));
         assert_eq!(order(&health, NOW, &[(1, 0), (2, 255)]), [2]);
         assert_eq!(order(&health, NOW + BAN_DURATION, &[(1, 0), (2, 255)]), [1, 2]);
@@ -228,23 +233,25 @@ mod tests {
         let mut health = PeerHealth::new(OWN);
         (0..3).for_each(|_| health.request_started(NOW, NodeId([1; 16])));
         assert_eq!(order(&health, NOW, &[(1, 0), (2, 40)]), [2, 1]);
-        (0..3).for_each(|_| health.request_finished(NOW, NodeId([1; 16]), Outcome::Served(Duration::from_millis(1))));
+        (0..3).for_each(|_| {
+            health.request_finished(NOW, NodeId([1; 16]), RequestOutcome::Served(Duration::from_millis(1)))
+        });
         assert_eq!(order(&health, NOW, &[(1, 0), (2, 40)]), [1, 2]);
     }
 
     /// A model of one requesting node and four peers. Each peer has a fixed response time or never responds.
-    struct Shop {
+    struct Simulation {
         health: PeerHealth,
         took: [Duration; 4],
         shares: [u32; 4],
         /// The open requests, each with its end time, peer and outcome.
-        open: Vec<(Instant, u8, Outcome)>,
+        open: Vec<(Instant, u8, RequestOutcome)>,
         hedged: u32,
     }
 
     const NEVER: Duration = Duration::MAX;
 
-    impl Shop {
+    impl Simulation {
         fn new(took: [Duration; 4]) -> Self {
             Self { health: PeerHealth::new(OWN), took, shares: [0; 4], open: Vec::new(), hedged: 0 }
         }
@@ -256,16 +263,16 @@ mod tests {
             while now < Instant::default() + to {
                 let (over, open) = self.open.iter().partition(|(at, ..)| *at <= now);
                 self.open = open;
-                let over: Vec<(Instant, u8, Outcome)> = over;
+                let over: Vec<(Instant, u8, RequestOutcome)> = over;
                 over.into_iter()
                     .for_each(|(_, peer, outcome)| self.health.request_finished(now, NodeId([peer; 16]), outcome));
                 number += 1;
-                self.ask(now, Key(NodeId::of_public_key(&number.to_le_bytes()).0));
+                self.request(now, Key(NodeId::of_public_key(&number.to_le_bytes()).0));
                 now = now + pause;
             }
         }
 
-        fn ask(&mut self, now: Instant, key: Key) {
+        fn request(&mut self, now: Instant, key: Key) {
             let mut at = now;
             for source in self.health.sources(now, key, (0..4).map(|peer| (NodeId([peer; 16]), 0))) {
                 let peer = source.peer.0[0];
@@ -273,12 +280,12 @@ mod tests {
                 self.shares[usize::from(peer)] += 1;
                 let took = self.took[usize::from(peer)];
                 if took != NEVER {
-                    self.open.push((at + took, peer, Outcome::Served(took)));
+                    self.open.push((at + took, peer, RequestOutcome::Served(took)));
                     return;
                 }
                 self.hedged += 1;
                 at = at + source.hedge_after;
-                self.open.push((at, peer, Outcome::Stalled));
+                self.open.push((at, peer, RequestOutcome::Stalled));
             }
         }
     }
@@ -293,7 +300,7 @@ mod tests {
     fn equal_peers_get_equal_shares() {
         // With the long pause, peers are idle between requests. With the short pause, each has several open requests.
         for pause in [millis(20), millis(1)] {
-            let mut shop = Shop::new([millis(8); 4]);
+            let mut shop = Simulation::new([millis(8); 4]);
             shop.run(Duration::ZERO, millis(20_000), pause);
             let mean = shop.shares.iter().sum::<u32>() / 4;
             assert!(shop.shares.iter().all(|share| share.abs_diff(mean) < mean / 5), "{:?}", shop.shares);
@@ -302,7 +309,7 @@ mod tests {
 
     #[test]
     fn a_slow_peer_gets_less_and_is_tried_again() {
-        let mut shop = Shop::new([millis(8), millis(8), millis(8), millis(80)]);
+        let mut shop = Simulation::new([millis(8), millis(8), millis(8), millis(80)]);
         shop.run(Duration::ZERO, MINUTE, millis(2));
         let [quick, .., slow] = shop.shares;
         assert!(slow > 0 && slow < quick / 4, "{:?}", shop.shares);
@@ -316,7 +323,7 @@ mod tests {
 
     #[test]
     fn stalled_peer_is_avoided_until_it_recovers() {
-        let mut shop = Shop::new([millis(8), millis(8), millis(8), NEVER]);
+        let mut shop = Simulation::new([millis(8), millis(8), millis(8), NEVER]);
         shop.run(Duration::ZERO, MINUTE, millis(10));
         assert!(shop.hedged > 0 && shop.hedged < 30, "only those on their way when it stalled waited: {}", shop.hedged);
         shop.took[3] = millis(8);

@@ -54,7 +54,7 @@ pub struct Key(pub [u8; 16]);
 
 impl Key {
     /// Returns the 64 bits of the key that inventories store.
-    pub const fn short(self) -> u64 {
+    pub const fn short_hash(self) -> u64 {
         let whole = u128::from_le_bytes(self.0);
         whole as u64
     }
@@ -99,31 +99,31 @@ const fn first_half(hash: [u8; 32]) -> [u8; 16] {
     half
 }
 
-fn hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
+fn write_hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
 }
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hex(&self.0, f)
+        write_hex(&self.0, f)
     }
 }
 
 impl fmt::Debug for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hex(&self.0[..4], f)
+        write_hex(&self.0[..4], f)
     }
 }
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hex(&self.0, f)
+        write_hex(&self.0, f)
     }
 }
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hex(&self.0[..4], f)
+        write_hex(&self.0[..4], f)
     }
 }
 

@@ -8,7 +8,7 @@ use alloc::collections::{BTreeSet, VecDeque};
 
 use crate::fingerprints::{Geometry, Page, checksum_term};
 use crate::identity::Incarnation;
-use crate::message::{Audit, CHANGES_MAX, Change, Delta, PageResponse, REMAINDERS_MAX, Shape};
+use crate::message::{Audit, CHANGES_MAX, Delta, InventoryChange, PageResponse, REMAINDERS_MAX, TableShape};
 use crate::wire::{BoundedBytes, BoundedVec};
 
 /// The number of changes kept for peers that lag behind.
@@ -23,7 +23,7 @@ pub(crate) struct Inventory {
     epoch: Incarnation,
     held: BTreeSet<u64>,
     /// The most recent changes. The last one has the number `sequence`.
-    log: VecDeque<Change>,
+    log: VecDeque<InventoryChange>,
     sequence: u64,
     /// The checksums of 256 pages. Checksums for fewer, larger pages are derived from these by XOR.
     sums: [u64; 1 << Geometry::PAGE_BITS_MAX],
@@ -41,12 +41,12 @@ impl Inventory {
     }
 
     /// Records that a key was added or removed. Returns whether the inventory changed.
-    pub(crate) fn change(&mut self, short: u64, added: bool) -> bool {
+    pub(crate) fn record_change(&mut self, short: u64, added: bool) -> bool {
         let changed =
             if !added { self.held.remove(&short) } else { self.held.len() < KEYS_MAX && self.held.insert(short) };
         if changed {
             self.sequence += 1;
-            self.log.push_back(Change::new(short, added));
+            self.log.push_back(InventoryChange::new(short, added));
             if self.log.len() > LOG_MAX {
                 self.log.pop_front();
             }
@@ -83,18 +83,18 @@ impl Inventory {
         let missing = self.sequence.checked_sub(after).and_then(|missing| usize::try_from(missing).ok());
         let changes = match missing {
             Some(missing) if epoch == self.epoch && missing <= self.log.len() => {
-                BoundedVec::of(self.log.iter().skip(self.log.len() - missing).take(CHANGES_MAX).copied())
+                BoundedVec::truncated(self.log.iter().skip(self.log.len() - missing).take(CHANGES_MAX).copied())
             }
-            _ => BoundedVec::of([]),
+            _ => BoundedVec::truncated([]),
         };
         Delta { epoch: self.epoch, after, changes, last: self.sequence }
     }
 
     /// Returns one page in the shape that the peer requested, or `None` if the page does not exist or would not fit in
     /// a message.
-    pub(crate) fn page(&self, shape: Shape, index: u16) -> Option<PageResponse> {
+    pub(crate) fn page(&self, shape: TableShape, index: u16) -> Option<PageResponse> {
         let geometry = Geometry::from(shape);
-        if !geometry.is_valid() || usize::from(index) >= geometry.pages() {
+        if !geometry.is_valid() || usize::from(index) >= geometry.page_count() {
             return None;
         }
         let (first, last) = geometry.hashes_of(usize::from(index));
@@ -102,15 +102,15 @@ impl Inventory {
         if self.held.range(first..=last).take(REMAINDERS_MAX / 2 + 1).count() > REMAINDERS_MAX / 2 {
             return None;
         }
-        let page = Page::of(geometry, self.held.range(first..=last).copied());
-        let (counts, remainders, sum) = page.parts();
+        let page = Page::from_hashes(geometry, self.held.range(first..=last).copied());
+        let (counts, remainders, sum) = page.to_parts();
         Some(PageResponse {
             epoch: self.epoch,
             sequence: self.sequence,
             shape,
             index,
-            counts: BoundedBytes::of(counts),
-            remainders: BoundedBytes::of(&remainders),
+            counts: BoundedBytes::truncated(counts),
+            remainders: BoundedBytes::truncated(&remainders),
             sum,
         })
     }
@@ -119,7 +119,7 @@ impl Inventory {
     pub(crate) fn audit(&self, page_bits: u8) -> Option<Audit> {
         let each = self.sums.len().checked_shr(u32::from(page_bits)).filter(|each| *each > 0)?;
         let sums = self.sums.chunks(each).map(|chunk| chunk.iter().fold(0, |sum, share| sum ^ share));
-        Some(Audit { epoch: self.epoch, sequence: self.sequence, sums: BoundedVec::of(sums) })
+        Some(Audit { epoch: self.epoch, sequence: self.sequence, sums: BoundedVec::truncated(sums) })
     }
 }
 
@@ -128,27 +128,27 @@ mod tests {
     use super::*;
     use crate::random::mix;
 
-    fn filled(count: u64) -> Inventory {
+    fn filled_inventory(count: u64) -> Inventory {
         let mut inventory = Inventory::new(Incarnation(5));
-        (0..count).for_each(|number| assert!(inventory.change(mix(number), true)));
+        (0..count).for_each(|number| assert!(inventory.record_change(mix(number), true)));
         inventory
     }
 
     #[test]
     fn only_effective_changes_are_logged() {
-        let mut inventory = filled(3);
-        assert!(!inventory.change(mix(1), true));
-        assert!(!inventory.change(mix(9), false));
-        assert!(inventory.change(mix(1), false));
+        let mut inventory = filled_inventory(3);
+        assert!(!inventory.record_change(mix(1), true));
+        assert!(!inventory.record_change(mix(9), false));
+        assert!(inventory.record_change(mix(1), false));
         assert_eq!((inventory.sequence(), inventory.count(), inventory.holds(mix(1))), (4, 2, false));
     }
 
     #[test]
     fn deltas_reach_back_as_far_as_the_log() {
-        let inventory = filled(LOG_MAX as u64 + 10);
+        let inventory = filled_inventory(LOG_MAX as u64 + 10);
         let delta = inventory.delta(Incarnation(5), LOG_MAX as u64);
         assert_eq!((delta.changes.len(), delta.last), (10, LOG_MAX as u64 + 10));
-        assert_eq!(delta.changes[0], Change::new(mix(LOG_MAX as u64), true));
+        assert_eq!(delta.changes[0], InventoryChange::new(mix(LOG_MAX as u64), true));
         assert_eq!(inventory.delta(Incarnation(5), 10).changes.len(), CHANGES_MAX);
         assert!(inventory.delta(Incarnation(5), 9).changes.is_empty());
         assert!(inventory.delta(Incarnation(4), LOG_MAX as u64).changes.is_empty());
@@ -157,9 +157,9 @@ mod tests {
 
     #[test]
     fn page_checksums_match_audit_checksums() {
-        let inventory = filled(5000);
+        let inventory = filled_inventory(5000);
         for page_bits in 0..=8 {
-            let shape = Shape { page_bits, buckets: 2048 };
+            let shape = TableShape { page_bits, buckets: 2048 };
             let audit = inventory.audit(page_bits).unwrap();
             assert_eq!(audit.sums.len(), 1 << page_bits);
             for (index, sum) in audit.sums.iter().enumerate() {
@@ -172,10 +172,10 @@ mod tests {
 
     #[test]
     fn invalid_page_requests_are_refused() {
-        let inventory = filled(30_000);
-        assert_eq!(inventory.page(Shape { page_bits: 0, buckets: 4096 }, 0), None, "too many for one message");
-        assert_eq!(inventory.page(Shape { page_bits: 4, buckets: 0 }, 0), None);
-        assert_eq!(inventory.page(Shape { page_bits: 4, buckets: 300 }, 16), None);
-        assert!(inventory.page(Shape { page_bits: 4, buckets: 300 }, 15).is_some());
+        let inventory = filled_inventory(30_000);
+        assert_eq!(inventory.page(TableShape { page_bits: 0, buckets: 4096 }, 0), None, "too many for one message");
+        assert_eq!(inventory.page(TableShape { page_bits: 4, buckets: 0 }, 0), None);
+        assert_eq!(inventory.page(TableShape { page_bits: 4, buckets: 300 }, 16), None);
+        assert!(inventory.page(TableShape { page_bits: 4, buckets: 300 }, 15).is_some());
     }
 }

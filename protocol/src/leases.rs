@@ -25,7 +25,7 @@ use tree::RelayTree;
 
 /// Timeout for the coordinator's response. The response can be queued behind other traffic on the coordinator's link,
 /// and giving up too early costs the site a duplicate download.
-const TIMEOUT: Duration = Duration::from_millis(200);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 /// A timer that fires this late indicates that this machine was suspended. The response may have arrived in the
 /// meantime.
 const SUSPEND_THRESHOLD: Duration = Duration::from_millis(100);
@@ -57,7 +57,7 @@ pub(crate) struct Leases {
     /// The leases held, each with the time at which its download last made progress.
     leases: BTreeMap<Key, Instant>,
     renew_at: Instant,
-    downloads: BTreeMap<Key, Download>,
+    downloads: BTreeMap<Key, LeasedDownload>,
     silent_until: BTreeMap<NodeId, Instant>,
 }
 
@@ -73,7 +73,7 @@ struct PendingLeaseRequest {
 }
 
 #[derive(Clone, Debug)]
-struct Download {
+struct LeasedDownload {
     tree: RelayTree,
     /// Whether the node at the root of the tree has the complete object.
     is_complete: bool,
@@ -106,10 +106,10 @@ impl Leases {
                 self.resolve(context, key, verdict, holder, out);
             }
             Some(coordinator) if self.pending.len() < DOWNLOADS_MAX => {
-                out.send(coordinator, Message::Claim(key, broken));
+                out.send(coordinator, Message::LeaseRequest(key, broken));
                 self.pending.insert(
                     key,
-                    PendingLeaseRequest { broken, holder, coordinator, deputy, until: context.now + TIMEOUT },
+                    PendingLeaseRequest { broken, holder, coordinator, deputy, until: context.now + REQUEST_TIMEOUT },
                 );
             }
             _ => out.push(fallback_verdict(key, holder)),
@@ -162,13 +162,13 @@ impl Leases {
     pub(crate) fn handle_renewal(&mut self, now: Instant, from: NodeId, keys: &[Key]) {
         for key in keys {
             let Some(download) = self.downloads.get_mut(key) else {
-                self.open(*key, Download::of(from, now));
+                self.add_download(*key, LeasedDownload::new(from, now));
                 continue;
             };
             if download.tree.fetcher() == from {
                 download.until = now + LEASE_TTL;
             } else if now >= download.until {
-                *download = Download::of(from, now);
+                *download = LeasedDownload::new(from, now);
             }
         }
     }
@@ -184,19 +184,19 @@ impl Leases {
         match self.downloads.get_mut(&key).filter(|download| download.tree.fetcher() == from) {
             Some(download) => (download.is_complete, download.until) = (true, now + FINISHED_RETENTION),
             // `from` certainly has the object, whereas the previously recorded source may no longer have it.
-            None => self.open(key, Download::complete_at(from, now)),
+            None => self.add_download(key, LeasedDownload::complete_at(from, now)),
         }
     }
 
     /// Records progress on one of this node's downloads.
-    pub(crate) fn progressed(&mut self, now: Instant, key: Key) {
+    pub(crate) fn record_progress(&mut self, now: Instant, key: Key) {
         if let Some(last) = self.leases.get_mut(&key) {
             *last = now;
         }
     }
 
     /// Releases the lease for one of this node's downloads.
-    pub(crate) fn ended(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
+    pub(crate) fn end_download(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
         self.pending.remove(&key);
         if self.leases.remove(&key).is_some() {
             self.report_ended(context, key, stored, out);
@@ -240,7 +240,7 @@ impl Leases {
 
     pub(crate) fn advance(&mut self, context: &LeaseContext<'_>, out: &mut Outbox) {
         for asked in self.pending.values_mut().filter(|asked| context.now.since(asked.until) > SUSPEND_THRESHOLD) {
-            asked.until = context.now + TIMEOUT;
+            asked.until = context.now + REQUEST_TIMEOUT;
         }
         let silent: Vec<Key> =
             self.pending.iter().filter(|(_, asked)| asked.until <= context.now).map(|(key, _)| *key).collect();
@@ -271,10 +271,15 @@ impl Leases {
                 self.resolve(context, key, verdict, asked.holder, out);
             }
             Some(deputy) => {
-                out.send(deputy, Message::Claim(key, asked.broken));
+                out.send(deputy, Message::LeaseRequest(key, asked.broken));
                 self.pending.insert(
                     key,
-                    PendingLeaseRequest { coordinator: deputy, deputy: None, until: context.now + TIMEOUT, ..asked },
+                    PendingLeaseRequest {
+                        coordinator: deputy,
+                        deputy: None,
+                        until: context.now + REQUEST_TIMEOUT,
+                        ..asked
+                    },
                 );
             }
             None => {
@@ -347,7 +352,7 @@ impl Leases {
                 continue;
             }
             for some in keys.chunks(KEYS_MAX) {
-                out.send(node, Message::Renew(BoundedVec::of(some.iter().copied())));
+                out.send(node, Message::Renew(BoundedVec::truncated(some.iter().copied())));
             }
         }
     }
@@ -367,21 +372,21 @@ impl Leases {
         }
         // After a failed source, do not send the requester to another node that may not have the object either.
         if let Some(holder) = holder.filter(|_| broken.is_none() && !self.downloads.contains_key(&key)) {
-            self.open(key, Download::complete_at(holder, now));
+            self.add_download(key, LeasedDownload::complete_at(holder, now));
         }
         match self.downloads.get_mut(&key) {
-            Some(Download { tree, .. }) if tree.fetcher() != requester && Some(tree.fetcher()) != broken => {
+            Some(LeasedDownload { tree, .. }) if tree.fetcher() != requester && Some(tree.fetcher()) != broken => {
                 broken.into_iter().for_each(|broken| tree.remove(broken));
                 LeaseVerdict::Follow(tree.assign_source(requester))
             }
             _ => {
-                self.open(key, Download::of(requester, now));
+                self.add_download(key, LeasedDownload::new(requester, now));
                 LeaseVerdict::Granted
             }
         }
     }
 
-    fn open(&mut self, key: Key, download: Download) {
+    fn add_download(&mut self, key: Key, download: LeasedDownload) {
         if self.downloads.len() < DOWNLOADS_MAX || self.downloads.contains_key(&key) {
             self.downloads.insert(key, download);
         }
@@ -393,13 +398,13 @@ fn fallback_verdict(key: Key, holder: Option<NodeId>) -> Output {
     holder.map_or(Output::Granted { key, shared: false }, |peer| Output::Follow { key, peer })
 }
 
-impl Download {
-    fn of(fetcher: NodeId, now: Instant) -> Self {
-        Self { tree: RelayTree::of(fetcher), is_complete: false, until: now + LEASE_TTL }
+impl LeasedDownload {
+    fn new(fetcher: NodeId, now: Instant) -> Self {
+        Self { tree: RelayTree::new(fetcher), is_complete: false, until: now + LEASE_TTL }
     }
 
     fn complete_at(holder: NodeId, now: Instant) -> Self {
-        Self { tree: RelayTree::of(holder), is_complete: true, until: now + FINISHED_RETENTION }
+        Self { tree: RelayTree::new(holder), is_complete: true, until: now + FINISHED_RETENTION }
     }
 }
 

@@ -39,11 +39,11 @@ mod uplink;
 pub mod wire;
 
 pub use cluster::{Cluster, Config, ConnectionId, Input, MemberStatus, Status};
-pub use health::{Outcome, Plan, Source};
+pub use health::{FetchPlan, RequestOutcome, Source};
 pub use identity::{Incarnation, Key, NodeId, Version};
 pub use message::Lane;
 pub use output::{Output, PeerFault};
-pub use popularity::REQUEST;
+pub use popularity::REQUEST_WEIGHT;
 pub use time::Instant;
 
 #[cfg(test)]

@@ -14,19 +14,19 @@ use bytes::{Buf, BufMut, TryGetError};
 use foca::{Foca, NoCustomBroadcast, Notification, Timer};
 
 use crate::identity::{Incarnation, NodeId};
-use crate::message::{SWIM_MAX, State};
+use crate::message::{MemberState, SWIM_MAX};
 use crate::random::{Random, mix};
 use crate::schedule::Schedule;
 use crate::time::Instant;
 
 /// The maximum packet size, including the two node IDs. The IDs are not sent, because the connection identifies both
 /// nodes.
-const PACKET_MAX: NonZeroUsize = NonZeroUsize::new(SWIM_MAX + IDS).expect("greater than zero");
-const IDS: usize = 32;
+const PACKET_MAX: NonZeroUsize = NonZeroUsize::new(SWIM_MAX + IDENTITIES_MAX).expect("greater than zero");
+const IDENTITIES_MAX: usize = 32;
 /// The maximum number of nodes remembered, including dead ones. Reports of further nodes are ignored.
 const KNOWN_MAX: usize = 4096;
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-const SUSPICION: Duration = Duration::from_millis(1100);
+const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1100);
 /// A timer that fires this late indicates that this node was suspended.
 const SUSPEND_THRESHOLD: Duration = Duration::from_millis(700);
 /// The maximum number of timers handled in one call.
@@ -45,12 +45,12 @@ pub(crate) struct Contact {
 pub(crate) struct MemberView {
     pub(crate) contact: Contact,
     pub(crate) refutations: u16,
-    pub(crate) state: State,
+    pub(crate) state: MemberState,
 }
 
 /// A membership change, or a packet to send.
 #[derive(Clone, Debug)]
-pub(crate) enum Event {
+pub(crate) enum MembershipEvent {
     Send(NodeId, Vec<u8>),
     Up(Contact),
     /// A member is down. The flag is true if this node detected the failure itself.
@@ -60,7 +60,7 @@ pub(crate) enum Event {
 
 /// A notification from foca.
 enum FocaEvent {
-    Event(Event),
+    Event(MembershipEvent),
     /// A node has a new incarnation. foca does not report whether the old or the new incarnation is alive.
     Renamed(Contact),
 }
@@ -90,7 +90,7 @@ struct FocaRuntime {
 
 impl Membership {
     pub(crate) fn new(own: Contact, seed: Random) -> Self {
-        let foca = Foca::new(own, settings(), seed, PacketCodec);
+        let foca = Foca::new(own, foca_config(), seed, PacketCodec);
         Self {
             foca,
             runtime: FocaRuntime::default(),
@@ -101,17 +101,17 @@ impl Membership {
         }
     }
 
-    pub(crate) fn own(&self) -> &Contact {
+    pub(crate) fn own_contact(&self) -> &Contact {
         self.foca.identity()
     }
 
     /// Returns the live members other than this node.
-    pub(crate) const fn live(&self) -> &BTreeMap<NodeId, Contact> {
+    pub(crate) const fn live_members(&self) -> &BTreeMap<NodeId, Contact> {
         &self.live
     }
 
     /// Returns the number of known nodes, including dead ones.
-    pub(crate) fn known(&self) -> usize {
+    pub(crate) fn known_count(&self) -> usize {
         self.foca.iter_membership_state().len()
     }
 
@@ -121,17 +121,17 @@ impl Membership {
             contact: *member.id(),
             refutations: member.incarnation(),
             state: match member.state() {
-                foca::State::Alive => State::Alive,
-                foca::State::Suspect => State::Suspect,
-                foca::State::Down => State::Down,
+                foca::State::Alive => MemberState::Alive,
+                foca::State::Suspect => MemberState::Suspect,
+                foca::State::Down => MemberState::Down,
             },
         })
     }
 
     /// Returns a checksum of the live members and their incarnations, including this node. Equal checksums indicate
     /// equal member lists.
-    pub(crate) fn sum(&self) -> u64 {
-        self.sum ^ checksum_term(self.own())
+    pub(crate) fn checksum(&self) -> u64 {
+        self.sum ^ checksum_term(self.own_contact())
     }
 
     /// Returns the last known incarnation of a node, whether it is alive or dead.
@@ -144,7 +144,7 @@ impl Membership {
 
     /// Starts sending announcements to a connected peer until it becomes a member.
     pub(crate) fn peer_connected(&mut self, now: Instant, peer: Contact) {
-        if self.live.get(&peer.node).is_none_or(|known| known.incarnation < peer.incarnation) {
+        if self.live.get(&peer.node).is_none_or(|is_known| is_known.incarnation < peer.incarnation) {
             self.strangers.insert(peer.node, peer);
             self.announcements.set(peer.node, Some(now));
         }
@@ -162,16 +162,16 @@ impl Membership {
         now: Instant,
         views: impl IntoIterator<Item = MemberView>,
         tell: bool,
-    ) -> Vec<Event> {
-        let mut free_space = KNOWN_MAX.saturating_sub(self.known());
-        let own = self.own().node;
+    ) -> Vec<MembershipEvent> {
+        let mut free_space = KNOWN_MAX.saturating_sub(self.known_count());
+        let own = self.own_contact().node;
         let mut news = Vec::new();
         for view in views {
             let node = view.contact.node;
             // Skip known entries. They make up most of a list, and foca does a linear search for each entry.
-            let alive = view.state == State::Alive && view.refutations == 0;
-            let known = self.live.get(&node).is_some_and(|live| live.incarnation == view.contact.incarnation);
-            if alive && known {
+            let alive = view.state == MemberState::Alive && view.refutations == 0;
+            let is_known = self.live.get(&node).is_some_and(|live| live.incarnation == view.contact.incarnation);
+            if alive && is_known {
                 continue;
             }
             let stranger = node != own && !self.live.contains_key(&node);
@@ -180,9 +180,9 @@ impl Membership {
             }
             free_space -= usize::from(stranger);
             let state = match view.state {
-                State::Alive => foca::State::Alive,
-                State::Suspect => foca::State::Suspect,
-                State::Down => foca::State::Down,
+                MemberState::Alive => foca::State::Alive,
+                MemberState::Suspect => foca::State::Suspect,
+                MemberState::Down => foca::State::Down,
             };
             news.push(foca::Member::new(view.contact, view.refutations, state));
         }
@@ -191,40 +191,40 @@ impl Membership {
             // This fails only if a packet cannot be encoded, in which case there is nothing to undo.
             let _ = self.foca.apply_many(news.into_iter(), tell, &mut self.runtime);
         }
-        self.events()
+        self.take_events()
     }
 
     /// Handles a membership packet from a peer. Returns `None` if the packet is malformed.
-    pub(crate) fn receive(&mut self, now: Instant, from: NodeId, packet: &[u8]) -> Option<Vec<Event>> {
+    pub(crate) fn receive(&mut self, now: Instant, from: NodeId, packet: &[u8]) -> Option<Vec<MembershipEvent>> {
         self.runtime.now = now;
-        let mut whole = Vec::with_capacity(IDS + packet.len());
+        let mut whole = Vec::with_capacity(IDENTITIES_MAX + packet.len());
         whole.extend_from_slice(&from.0);
-        whole.extend_from_slice(&self.own().node.0);
+        whole.extend_from_slice(&self.own_contact().node.0);
         whole.extend_from_slice(packet);
-        let known = self.known() < KNOWN_MAX || self.live.contains_key(&from);
-        let sense = !known
+        let is_known = self.known_count() < KNOWN_MAX || self.live.contains_key(&from);
+        let sense = !is_known
             || !matches!(
                 self.foca.handle_data(&whole, &mut self.runtime),
                 Err(foca::Error::Decode(_) | foca::Error::MalformedPacket)
             );
-        let events = self.events();
+        let events = self.take_events();
         sense.then_some(events)
     }
 
     /// Switches to a higher incarnation, because peers consider the current one obsolete or this node's address has
     /// changed.
-    pub(crate) fn rejoin(&mut self, now: Instant, contact: Contact) -> Vec<Event> {
+    pub(crate) fn rejoin(&mut self, now: Instant, contact: Contact) -> Vec<MembershipEvent> {
         self.runtime.now = now;
         let _ = self.foca.change_identity(contact, &mut self.runtime);
-        self.runtime.noted.push(FocaEvent::Event(Event::Rejoined(contact.incarnation)));
-        self.events()
+        self.runtime.noted.push(FocaEvent::Event(MembershipEvent::Rejoined(contact.incarnation)));
+        self.take_events()
     }
 
     /// Notifies a few members that this node is leaving.
-    pub(crate) fn leave(&mut self, now: Instant) -> Vec<Event> {
+    pub(crate) fn leave(&mut self, now: Instant) -> Vec<MembershipEvent> {
         self.runtime.now = now;
         let _ = self.foca.leave_cluster(&mut self.runtime);
-        self.events()
+        self.take_events()
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
@@ -233,13 +233,13 @@ impl Membership {
     }
 
     /// Fires the timers and sends the announcements that are due.
-    pub(crate) fn advance(&mut self, now: Instant) -> Vec<Event> {
+    pub(crate) fn advance(&mut self, now: Instant) -> Vec<MembershipEvent> {
         self.runtime.now = now;
         for _ in 0..TIMERS_AT_ONCE {
             match self.runtime.timers.first_entry() {
                 Some(entry) if entry.key().0 <= now => {
                     let ((due, _), timer) = entry.remove_entry();
-                    self.fire(now.since(due), timer);
+                    self.fire_timer(now.since(due), timer);
                 }
                 _ => break,
             }
@@ -250,13 +250,13 @@ impl Membership {
                 let _ = self.foca.announce(*peer, &mut self.runtime);
             }
         }
-        self.events()
+        self.take_events()
     }
 
-    fn fire(&mut self, late: Duration, timer: Timer<Contact>) {
+    fn fire_timer(&mut self, late: Duration, timer: Timer<Contact>) {
         let verdict = matches!(timer, Timer::ChangeSuspectToDown { .. });
         if verdict && late > SUSPEND_THRESHOLD {
-            foca::Runtime::submit_after(&mut self.runtime, timer, SUSPICION);
+            foca::Runtime::submit_after(&mut self.runtime, timer, SUSPICION_TIMEOUT);
             return;
         }
         self.runtime.finding_out = verdict;
@@ -267,9 +267,9 @@ impl Membership {
     }
 
     /// Updates `live` from foca's notifications and returns the resulting events.
-    fn events(&mut self) -> Vec<Event> {
-        let own = self.own().node;
-        if self.runtime.noted.iter().any(|noted| matches!(noted, FocaEvent::Event(Event::Rejoined(_)))) {
+    fn take_events(&mut self) -> Vec<MembershipEvent> {
+        let own = self.own_contact().node;
+        if self.runtime.noted.iter().any(|noted| matches!(noted, FocaEvent::Event(MembershipEvent::Rejoined(_)))) {
             // After an incarnation change, foca sends no probes until it receives a packet. Reactivate it, or a network
             // partition at that moment would never be detected.
             let _ = self.foca.apply_many(core::iter::empty(), false, &mut self.runtime);
@@ -278,7 +278,8 @@ impl Membership {
         for noted in core::mem::take(&mut self.runtime.noted) {
             match noted {
                 // Ignore notifications about this node's own earlier incarnations.
-                FocaEvent::Event(Event::Up(Contact { node, .. }) | Event::Down(node, _)) if node == own => {}
+                FocaEvent::Event(MembershipEvent::Up(Contact { node, .. }) | MembershipEvent::Down(node, _))
+                    if node == own => {}
                 FocaEvent::Event(event) => {
                     self.keep_up(&event);
                     events.push(event);
@@ -286,7 +287,7 @@ impl Membership {
                 // Only a live member needs events here. If a dead node comes alive, foca follows with an `Up`; if a
                 // live node's new incarnation is dead, it follows with a `Down`.
                 FocaEvent::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
-                    for event in [Event::Down(new.node, false), Event::Up(new)] {
+                    for event in [MembershipEvent::Down(new.node, false), MembershipEvent::Up(new)] {
                         self.keep_up(&event);
                         events.push(event);
                     }
@@ -297,15 +298,15 @@ impl Membership {
         events
     }
 
-    fn keep_up(&mut self, event: &Event) {
+    fn keep_up(&mut self, event: &MembershipEvent) {
         let old = match event {
-            Event::Up(contact) => {
+            MembershipEvent::Up(contact) => {
                 self.peer_disconnected(contact.node);
                 self.sum ^= checksum_term(contact);
                 self.live.insert(contact.node, *contact)
             }
-            Event::Down(node, _) => self.live.remove(node),
-            Event::Send(..) | Event::Rejoined(_) => None,
+            MembershipEvent::Down(node, _) => self.live.remove(node),
+            MembershipEvent::Send(..) | MembershipEvent::Rejoined(_) => None,
         };
         if let Some(old) = old {
             self.sum ^= checksum_term(&old);
@@ -316,11 +317,11 @@ impl Membership {
 /// Returns the SWIM settings, which were chosen by measurement. All nodes detect a failure within about two seconds, at
 /// a cost of about five small packets per second. Probing every 200 ms with a suspicion timeout of 1.5 s is no faster
 /// and costs twice as much.
-fn settings() -> foca::Config {
+fn foca_config() -> foca::Config {
     let mut settings = foca::Config::simple();
     settings.probe_period = Duration::from_millis(400);
     settings.probe_rtt = Duration::from_millis(100);
-    settings.suspect_to_down_after = SUSPICION;
+    settings.suspect_to_down_after = SUSPICION_TIMEOUT;
     settings.remove_down_after = Some(Duration::from_secs(3600));
     settings.max_transmissions = NonZeroU8::new(10).unwrap_or(NonZeroU8::MAX);
     settings.max_packet_size = PACKET_MAX;
@@ -363,18 +364,19 @@ impl foca::Identity for Contact {
 impl foca::Runtime<Contact> for FocaRuntime {
     fn notify(&mut self, notification: Notification<'_, Contact>) {
         let event = match notification {
-            Notification::MemberUp(contact) => Event::Up(*contact),
-            Notification::MemberDown(contact) => Event::Down(contact.node, self.finding_out),
+            Notification::MemberUp(contact) => MembershipEvent::Up(*contact),
+            Notification::MemberDown(contact) => MembershipEvent::Down(contact.node, self.finding_out),
             Notification::Rename(_, new) => return self.noted.push(FocaEvent::Renamed(*new)),
-            Notification::Rejoin(own) => Event::Rejoined(own.incarnation),
+            Notification::Rejoin(own) => MembershipEvent::Rejoined(own.incarnation),
             Notification::Active | Notification::Idle | Notification::Defunct => return,
         };
         self.noted.push(FocaEvent::Event(event));
     }
 
     fn send_to(&mut self, to: Contact, data: &[u8]) {
-        debug_assert!(data.len() >= IDS, "every packet begins with two ids");
-        self.noted.push(FocaEvent::Event(Event::Send(to.node, data[IDS.min(data.len())..].to_vec())));
+        debug_assert!(data.len() >= IDENTITIES_MAX, "every packet begins with two ids");
+        self.noted
+            .push(FocaEvent::Event(MembershipEvent::Send(to.node, data[IDENTITIES_MAX.min(data.len())..].to_vec())));
     }
 
     fn submit_after(&mut self, event: Timer<Contact>, after: Duration) {
@@ -438,20 +440,20 @@ impl foca::Codec<Contact> for PacketCodec {
 
     fn decode_header(&mut self, mut buf: impl Buf) -> Result<foca::Header<Contact>, BadPacket> {
         use foca::Message as M;
-        let (src, dst) = (node(&mut buf)?, node(&mut buf)?);
+        let (src, dst) = (read_node_id(&mut buf)?, read_node_id(&mut buf)?);
         let kind = buf.try_get_u8()?;
         let probe_number = if kind < 6 { buf.try_get_u8()? } else { 0 };
-        let src_life = incarnation(&mut buf)?;
+        let src_life = read_incarnation(&mut buf)?;
         let src_incarnation = buf.try_get_u16_le()?;
-        let src_address = address(&mut buf)?;
-        let dst_life = incarnation(&mut buf)?;
+        let src_address = read_address(&mut buf)?;
+        let dst_life = read_incarnation(&mut buf)?;
         let message = match kind {
             0 => M::Ping(probe_number),
             1 => M::Ack(probe_number),
-            2 => M::PingReq { target: contact(&mut buf)?, probe_number },
-            3 => M::IndirectPing { origin: contact(&mut buf)?, probe_number },
-            4 => M::IndirectAck { target: contact(&mut buf)?, probe_number },
-            5 => M::ForwardedAck { origin: contact(&mut buf)?, probe_number },
+            2 => M::PingReq { target: read_contact(&mut buf)?, probe_number },
+            3 => M::IndirectPing { origin: read_contact(&mut buf)?, probe_number },
+            4 => M::IndirectAck { target: read_contact(&mut buf)?, probe_number },
+            5 => M::ForwardedAck { origin: read_contact(&mut buf)?, probe_number },
             6 => M::Announce,
             7 => M::Feed,
             8 => M::Gossip,
@@ -477,7 +479,7 @@ impl foca::Codec<Contact> for PacketCodec {
     }
 
     fn decode_member(&mut self, mut buf: impl Buf) -> Result<foca::Member<Contact>, BadPacket> {
-        let contact = contact(&mut buf)?;
+        let contact = read_contact(&mut buf)?;
         let refutations = buf.try_get_u16_le()?;
         let state = match buf.try_get_u8()? {
             0 => foca::State::Alive,
@@ -504,11 +506,11 @@ fn put_contact(bytes: &mut Vec<u8>, contact: &Contact) {
     put_address(bytes, contact.address);
 }
 
-fn contact(buf: &mut impl Buf) -> Result<Contact, BadPacket> {
-    Ok(Contact { node: node(buf)?, incarnation: incarnation(buf)?, address: address(buf)? })
+fn read_contact(buf: &mut impl Buf) -> Result<Contact, BadPacket> {
+    Ok(Contact { node: read_node_id(buf)?, incarnation: read_incarnation(buf)?, address: read_address(buf)? })
 }
 
-fn node(buf: &mut impl Buf) -> Result<NodeId, BadPacket> {
+fn read_node_id(buf: &mut impl Buf) -> Result<NodeId, BadPacket> {
     let mut id = [0; 16];
     buf.try_copy_to_slice(&mut id)?;
     Ok(NodeId(id))
@@ -518,7 +520,7 @@ fn put_incarnation(bytes: &mut Vec<u8>, incarnation: Incarnation) {
     bytes.extend_from_slice(&incarnation.0.min(Incarnation::MAX.0).to_le_bytes()[..6]);
 }
 
-fn incarnation(buf: &mut impl Buf) -> Result<Incarnation, BadPacket> {
+fn read_incarnation(buf: &mut impl Buf) -> Result<Incarnation, BadPacket> {
     Ok(Incarnation(buf.try_get_uint_le(6)?))
 }
 
@@ -540,7 +542,7 @@ fn put_address(bytes: &mut Vec<u8>, address: Option<SocketAddr>) {
     bytes.extend_from_slice(&address.port().to_le_bytes());
 }
 
-fn address(buf: &mut impl Buf) -> Result<Option<SocketAddr>, BadPacket> {
+fn read_address(buf: &mut impl Buf) -> Result<Option<SocketAddr>, BadPacket> {
     let ip: IpAddr = match buf.try_get_u8()? {
         0 => return Ok(None),
         4 => {

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::fingerprints::Geometry;
 use crate::identity::{Incarnation, Key, NodeId, Version};
 use crate::wire::{
-    self, Appended, BODY_MAX, BoundedBytes, BoundedVec, Extended, ExtendedVec, Header, WireError, frame, split,
+    self, Appended, BODY_MAX, BoundedBytes, BoundedVec, Extended, ExtendedVec, Header, WireError, encode_frame,
+    split_frame,
 };
 
 /// The protocol version that this code implements.
@@ -78,7 +79,7 @@ pub struct Member {
     /// The number of times that the member has refuted a suspicion in this incarnation.
     pub refutations: u16,
     /// Whether the member is alive, suspect or down.
-    pub state: State,
+    pub state: MemberState,
     /// Addresses at which the member can be reached, best first.
     pub addresses: BoundedVec<SocketAddr, ADDRESSES_MAX>,
     /// The member's newest status summary.
@@ -93,7 +94,7 @@ pub struct Member {
 
 /// The liveness of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum State {
+pub enum MemberState {
     /// The member is up.
     Alive,
     /// The member has not responded recently.
@@ -104,8 +105,8 @@ pub enum State {
 
 /// One entry in an inventory log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
-    /// [`Key::short`] in little-endian byte order.
+pub struct InventoryChange {
+    /// [`Key::short_hash`] in little-endian byte order.
     pub short: [u8; 8],
     /// True if the key was added, false if it was removed.
     pub added: bool,
@@ -120,12 +121,12 @@ pub struct Delta {
     pub after: u64,
     /// Consecutive changes. If this is empty although `last` is greater than `after`, the log no longer reaches back
     /// that far and the receiver must request pages.
-    pub changes: BoundedVec<Change, CHANGES_MAX>,
+    pub changes: BoundedVec<InventoryChange, CHANGES_MAX>,
     /// The sequence number of the last change in the log.
     pub last: u64,
 }
 
-/// The response to [`Message::PageAsk`].
+/// The response to [`Message::PageRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PageResponse {
     /// The epoch of the log.
@@ -133,7 +134,7 @@ pub struct PageResponse {
     /// The sequence number of the last change that the page reflects.
     pub sequence: u64,
     /// The requested table geometry.
-    pub shape: Shape,
+    pub shape: TableShape,
     /// The index of the page.
     pub index: u16,
     /// See [`crate::fingerprints::Page::from_parts`].
@@ -146,14 +147,14 @@ pub struct PageResponse {
 
 /// The wire form of [`Geometry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shape {
+pub struct TableShape {
     /// See [`Geometry::page_bits`].
     pub page_bits: u8,
     /// See [`Geometry::buckets`].
     pub buckets: u16,
 }
 
-/// The response to [`Message::AuditAsk`].
+/// The response to [`Message::AuditRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {
     /// The epoch of the log.
@@ -177,7 +178,7 @@ pub enum LeaseVerdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freshness {
     /// The requester must revalidate with upstream and report the result.
-    Yourself,
+    Revalidate,
     /// Another node is revalidating. The coordinator will send the result later.
     Wait,
     /// A node has revalidated the key recently enough.
@@ -209,7 +210,7 @@ pub struct Purge {
     pub age: u64,
     /// The reason for the purge.
     pub cause: PurgeCause,
-    /// Whether the sender waits for [`Message::Forgot`].
+    /// Whether the sender waits for [`Message::Purged`].
     pub response: bool,
     /// The keys or URLs to purge.
     pub target: PurgeTarget,
@@ -320,27 +321,27 @@ pub enum Message {
     /// The response to `Pull`.
     Delta(Delta),
     /// Requests a page of the receiver's inventory.
-    PageAsk(Shape, u16),
-    /// The response to `PageAsk`.
+    PageRequest(TableShape, u16),
+    /// The response to `PageRequest`.
     Page(PageResponse),
     /// Requests the checksums of all inventory pages. The value is the base-2 logarithm of the number of pages.
-    AuditAsk(u8),
-    /// The response to `AuditAsk`.
+    AuditRequest(u8),
+    /// The response to `AuditRequest`.
     Audit(Audit),
     /// Requests a download lease from the key's coordinator. The optional node is a source that failed.
-    Claim(Key, Option<NodeId>),
-    /// The response to `Claim`.
+    LeaseRequest(Key, Option<NodeId>),
+    /// The response to `LeaseRequest`.
     Verdict(Key, LeaseVerdict),
     /// Renews the sender's download leases. A new coordinator also learns of running downloads from this message.
     Renew(BoundedVec<Key, KEYS_MAX>),
     /// Reports that the sender's download has ended, and whether the object is now in its cache.
     Ended(Key, bool),
     /// Asks the key's coordinator whether the key was revalidated within the given number of milliseconds.
-    Confirm(Key, u32),
-    /// The response to `Confirm`.
+    FreshnessQuery(Key, u32),
+    /// The response to `FreshnessQuery`.
     Freshness(Key, Freshness),
     /// Reports a revalidation: upstream's version (`None` on failure), and the milliseconds since the request was sent.
-    Confirmed(Key, Option<Version>, u32),
+    Revalidated(Key, Option<Version>, u32),
     /// The sender's request counts since its last report, for keys that the receiver coordinates.
     Demands(BoundedVec<Demand, DEMANDS_MAX>),
     /// Asks the receiver to copy an object from the given node.
@@ -352,15 +353,15 @@ pub enum Message {
     /// Announces that the sender is leaving the site.
     Bye(Incarnation),
     /// Asks the receiver to purge objects.
-    Forget(Purge),
+    Purge(Purge),
     /// The response to `Purge`: the ID of the purge and the number of removed objects.
-    Forgot(u64, u64),
+    Purged(u64, u64),
     /// Whether the sender is downloading from upstream under the site's bandwidth limit. Peers assume false until they
     /// receive this message.
     UsesUplink(bool),
     /// Reports that an upstream has rate-limited the sender for the given number of seconds. The backoff applies to the
     /// whole site, and all nodes derive the same key for the upstream.
-    LeaveAlone(Key, u32),
+    BackOff(Key, u32),
 }
 
 /// The transport for a message.
@@ -378,7 +379,7 @@ macro_rules! kinds {
             /// Encodes this message as a frame.
             pub fn encode(&self) -> Vec<u8> {
                 match self {
-                    $(Self::$name($($field),+) => frame($number, &body(&($($field,)+))),)*
+                    $(Self::$name($($field),+) => encode_frame($number, &encode_body(&($($field,)+))),)*
                 }
             }
 
@@ -389,11 +390,11 @@ macro_rules! kinds {
             ///
             /// Fails if the bytes are not a valid frame, or if the body is too long or invalid for its kind.
             pub fn decode(bytes: &[u8]) -> Result<(Option<Self>, &[u8]), WireError> {
-                let (kind, body, rest) = split(bytes)?;
+                let (kind, body, rest) = split_frame(bytes)?;
                 let message = match kind {
                     $($number => {
                         if body.len() > Self::body_max($number) { return Err(WireError::TooLong) }
-                        let ($($field,)+) = read(body)?;
+                        let ($($field,)+) = decode_body(body)?;
                         Some(Self::$name($($field),+))
                     })*
                     _ => None,
@@ -437,37 +438,37 @@ kinds! {
     Heads(heads) = 4, Datagram, 1090;
     Pull(epoch, after) = 5, Stream, 64;
     Delta(delta) = 6, Stream, 64 * 1024;
-    PageAsk(shape, index) = 7, Stream, 64;
+    PageRequest(shape, index) = 7, Stream, 64;
     Page(page) = 8, Stream, 64 * 1024;
-    AuditAsk(page_bits) = 9, Stream, 64;
+    AuditRequest(page_bits) = 9, Stream, 64;
     Audit(audit) = 10, Stream, 4096;
-    Claim(key, broken) = 11, Stream, 128;
+    LeaseRequest(key, broken) = 11, Stream, 128;
     Verdict(key, verdict) = 12, Stream, 128;
     Renew(keys) = 13, Stream, 8192;
     Ended(key, stored) = 14, Stream, 128;
-    Confirm(key, age) = 15, Stream, 128;
+    FreshnessQuery(key, age) = 15, Stream, 128;
     Freshness(key, freshness) = 16, Stream, 128;
-    Confirmed(key, version, age) = 17, Stream, 128;
+    Revalidated(key, version, age) = 17, Stream, 128;
     Demands(demands) = 18, Stream, 8192;
     Copy(key, from) = 19, Stream, 128;
     Copied(key, done) = 20, Stream, 128;
     Tops(tops) = 21, Stream, 4096;
     Bye(incarnation) = 22, Stream, 64;
-    Forget(forget) = 23, Stream, 4096;
-    Forgot(id, objects) = 24, Stream, 64;
+    Purge(forget) = 23, Stream, 4096;
+    Purged(id, objects) = 24, Stream, 64;
     UsesUplink(is_used) = 25, Stream, 64;
-    LeaveAlone(upstream, seconds) = 26, Stream, 64;
+    BackOff(upstream, seconds) = 26, Stream, 64;
 }
 
 impl Message {
-    /// Parses a frame header like [`wire::header`], and also checks the length against the limit for its kind, so that
-    /// the caller never allocates more than that limit.
+    /// Parses a frame header like [`wire::parse_header`], and also checks the length against the limit for its kind, so
+    /// that the caller never allocates more than that limit.
     ///
     /// # Errors
     ///
     /// Fails if the header is invalid or the body is too long for its kind. The caller must then close the stream.
     pub fn header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
-        let header = wire::header(bytes)?;
+        let header = wire::parse_header(bytes)?;
         match header {
             Some(Header { kind, body, .. }) if body > Self::body_max(kind) => Err(WireError::TooLong),
             _ => Ok(header),
@@ -475,14 +476,14 @@ impl Message {
     }
 }
 
-fn body<T: Serialize>(fields: &T) -> Vec<u8> {
+fn encode_body<T: Serialize>(fields: &T) -> Vec<u8> {
     // Encoding fails only for sequences of unknown length, and no message contains one.
     let bytes = postcard::to_allocvec(fields);
     debug_assert!(bytes.is_ok(), "a message that can't be encoded");
     bytes.unwrap_or_default()
 }
 
-fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, WireError> {
+fn decode_body<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, WireError> {
     // Ignore trailing bytes, which are fields appended by a later version.
     postcard::take_from_bytes(body).map(|(fields, _)| fields).map_err(|_| WireError::BadBody)
 }
@@ -518,19 +519,19 @@ impl Extended for Member {
     }
 }
 
-impl From<Shape> for Geometry {
-    fn from(shape: Shape) -> Self {
+impl From<TableShape> for Geometry {
+    fn from(shape: TableShape) -> Self {
         Self { page_bits: shape.page_bits, buckets: shape.buckets }
     }
 }
 
-impl From<Geometry> for Shape {
+impl From<Geometry> for TableShape {
     fn from(geometry: Geometry) -> Self {
         Self { page_bits: geometry.page_bits, buckets: geometry.buckets }
     }
 }
 
-impl Change {
+impl InventoryChange {
     pub(crate) const fn new(short: u64, added: bool) -> Self {
         Self { short: short.to_le_bytes(), added }
     }

@@ -15,16 +15,16 @@ pub(crate) const HALF_LIFE: Duration = Duration::from_secs(60);
 pub(crate) const NAME_HALF_LIFE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// The amount that one request adds to a counter.
-pub const REQUEST: u32 = 256;
+pub const REQUEST_WEIGHT: u32 = 256;
 
 /// A request count in which each request loses half its weight per half-life.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Counter {
+pub(crate) struct DecayingCounter {
     amount: u32,
     at: Instant,
 }
 
-impl Counter {
+impl DecayingCounter {
     pub(crate) const fn new(now: Instant) -> Self {
         Self { amount: 0, at: now }
     }
@@ -56,7 +56,7 @@ impl Counter {
 /// A bounded set of counters. When it is full, the least requested keys are dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Popularity<K> {
-    counters: BTreeMap<K, Counter>,
+    counters: BTreeMap<K, DecayingCounter>,
     capacity: usize,
     half_life: Duration,
 }
@@ -70,7 +70,7 @@ impl<K: Ord + Clone> Popularity<K> {
         if self.counters.len() >= self.capacity && !self.counters.contains_key(&key) {
             self.evict_least_requested(now);
         }
-        self.counters.entry(key).or_insert_with(|| Counter::new(now)).add_over(self.half_life, now, amount);
+        self.counters.entry(key).or_insert_with(|| DecayingCounter::new(now)).add_over(self.half_life, now, amount);
     }
 
     pub(crate) fn amount(&self, now: Instant, key: &K) -> u32 {
@@ -78,13 +78,13 @@ impl<K: Ord + Clone> Popularity<K> {
     }
 
     /// Returns up to `count` keys, most requested first. Ties are ordered by key.
-    pub(crate) fn tops(&self, now: Instant, count: usize) -> Vec<(K, u32)> {
+    pub(crate) fn most_requested(&self, now: Instant, count: usize) -> Vec<(K, u32)> {
         let mut all: Vec<_> = self
             .counters
             .iter()
             .map(|(key, counter)| (key.clone(), counter.amount_over(self.half_life, now)))
             .collect();
-        all.retain(|(_, amount)| *amount >= REQUEST / 2);
+        all.retain(|(_, amount)| *amount >= REQUEST_WEIGHT / 2);
         all.sort_by(|(a, more), (b, less)| less.cmp(more).then_with(|| a.cmp(b)));
         all.truncate(count);
         all
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn counters_halve_every_minute() {
-        let mut counter = Counter::new(seconds(0));
+        let mut counter = DecayingCounter::new(seconds(0));
         counter.add(seconds(0), 1024);
         assert_eq!(counter.amount(seconds(30)), 768);
         assert_eq!(counter.amount(seconds(60)), 512);
@@ -131,20 +131,20 @@ mod tests {
     fn least_requested_keys_are_dropped_first() {
         let mut popularity = Popularity::new(100, HALF_LIFE);
         for key in 0..100u32 {
-            popularity.add(seconds(1), key, REQUEST * (key + 1));
+            popularity.add(seconds(1), key, REQUEST_WEIGHT * (key + 1));
         }
-        popularity.add(seconds(1), 1000, REQUEST);
+        popularity.add(seconds(1), 1000, REQUEST_WEIGHT);
         assert!(popularity.counters.len() <= 100);
         assert_eq!(popularity.amount(seconds(1), &0), 0);
-        assert_eq!(popularity.amount(seconds(1), &99), REQUEST * 100);
-        assert_eq!(popularity.tops(seconds(1), 2), [(99, REQUEST * 100), (98, REQUEST * 99)]);
+        assert_eq!(popularity.amount(seconds(1), &99), REQUEST_WEIGHT * 100);
+        assert_eq!(popularity.most_requested(seconds(1), 2), [(99, REQUEST_WEIGHT * 100), (98, REQUEST_WEIGHT * 99)]);
     }
 
     #[test]
     fn names_are_remembered_for_months() {
         let mut popularity = Popularity::new(100, NAME_HALF_LIFE);
-        popularity.add(seconds(0), "vlc", 4 * REQUEST);
-        assert_eq!(popularity.amount(seconds(30 * 24 * 3600), &"vlc"), 2 * REQUEST);
+        popularity.add(seconds(0), "vlc", 4 * REQUEST_WEIGHT);
+        assert_eq!(popularity.amount(seconds(30 * 24 * 3600), &"vlc"), 2 * REQUEST_WEIGHT);
         assert_eq!(popularity.amount(seconds(365 * 24 * 3600), &"vlc"), 0);
     }
 
@@ -152,7 +152,7 @@ mod tests {
     fn full_table_of_equal_counters_drops_only_some() {
         let mut popularity = Popularity::new(100, HALF_LIFE);
         for key in 0..1000u32 {
-            popularity.add(seconds(1), key, REQUEST);
+            popularity.add(seconds(1), key, REQUEST_WEIGHT);
             assert!(popularity.counters.len() <= 100);
         }
         assert!(popularity.counters.len() >= 70);

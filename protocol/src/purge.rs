@@ -21,7 +21,7 @@ const ORDERS_MAX: usize = 256;
 /// The maximum number of remembered purges by URL prefix. The limit is lower because these are slow to apply.
 const PREFIXES_MAX: usize = 16;
 /// Timeout for the responses to a purge.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of this node's purges that collect responses at the same time.
 const PENDING_MAX: usize = 64;
 /// The maximum number of purges from peers that this node applies at the same time. Further purges are ignored.
@@ -65,43 +65,43 @@ impl Purges {
         (peers, members): (Vec<NodeId>, Vec<NodeId>),
         out: &mut Outbox,
     ) {
-        let (id, what, cause) = forget;
+        let (id, target, cause) = forget;
         let response = is_waited_for && self.pending.len() < PENDING_MAX;
         for peer in &peers {
-            let what = what.clone();
-            out.send(*peer, Message::Forget(Purge { id, age: 0, cause, response, target: what }));
+            let target = target.clone();
+            out.send(*peer, Message::Purge(Purge { id, age: 0, cause, response, target }));
         }
-        self.remember(PurgeOrder { id, target: what, cause, at: now });
+        self.remember(PurgeOrder { id, target, cause, at: now });
         if is_waited_for {
             let (waiting, silent) = if response { (members, Vec::new()) } else { (Vec::new(), members) };
-            self.pending.insert(id, PendingPurge { waiting, silent, nodes: 0, objects: 0, until: now + TIMEOUT });
+            self.pending.insert(id, PendingPurge { waiting, silent, nodes: 0, objects: 0, until: now + PURGE_TIMEOUT });
             self.resolve(id, out);
         }
     }
 
     /// Handles a purge received from a peer, which may be forwarding it for another node.
     pub(crate) fn handle_order(&mut self, now: Instant, from: NodeId, forget: Purge, out: &mut Outbox) {
-        let Purge { id, age, cause, response, target: what } = forget;
+        let Purge { id, age, cause, response, target } = forget;
         let is_news = !self.orders.iter().any(|order| order.id == id);
         let is_too_much = self.applying.len() >= APPLYING_MAX;
-        if !is_news || is_too_much || age >= millis(RETENTION) || !what.is_valid() {
+        if !is_news || is_too_much || age >= millis(RETENTION) || !target.is_valid() {
             if response {
-                out.send(from, Message::Forgot(id, 0));
+                out.send(from, Message::Purged(id, 0));
             }
             return;
         }
         let age = Duration::from_millis(age);
         let at = Instant::from_micros(now.as_micros().saturating_sub(age.as_micros() as u64));
-        self.remember(PurgeOrder { id, target: what.clone(), cause, at });
+        self.remember(PurgeOrder { id, target: target.clone(), cause, at });
         self.applying.insert(id, response.then_some(from));
-        out.push(Output::Purge { id, target: what, cause, age });
+        out.push(Output::Purge { id, target, cause, age });
     }
 
     /// Records that this node has applied a purge, and reports the number of removed objects if a peer is waiting for
     /// it.
     pub(crate) fn report_applied(&mut self, id: u64, objects: u64, out: &mut Outbox) {
         if let Some(Some(requester)) = self.applying.remove(&id) {
-            out.send(requester, Message::Forgot(id, objects));
+            out.send(requester, Message::Purged(id, objects));
         }
     }
 
@@ -118,9 +118,9 @@ impl Purges {
     /// Sends all remembered purges to a newly connected peer, which may have missed them.
     pub(crate) fn send_remembered(&self, now: Instant, peer: NodeId, out: &mut Outbox) {
         for order in self.orders.iter().filter(|order| now.since(order.at) < RETENTION) {
-            let PurgeOrder { id, target: what, cause, at } = order;
-            let (age, what) = (millis(now.since(*at)), what.clone());
-            out.send(peer, Message::Forget(Purge { id: *id, age, cause: *cause, response: false, target: what }));
+            let PurgeOrder { id, target, cause, at } = order;
+            let (age, target) = (millis(now.since(*at)), target.clone());
+            out.send(peer, Message::Purge(Purge { id: *id, age, cause: *cause, response: false, target }));
         }
     }
 
@@ -207,11 +207,11 @@ mod tests {
     }
 
     fn keys() -> PurgeTarget {
-        PurgeTarget::Keys(BoundedVec::of([KEY]))
+        PurgeTarget::Keys(BoundedVec::truncated([KEY]))
     }
 
-    fn message(id: u64, age: u64, what: PurgeTarget) -> Purge {
-        Purge { id, age, cause: PurgeCause::Purged, response: true, target: what }
+    fn message(id: u64, age: u64, target: PurgeTarget) -> Purge {
+        Purge { id, age, cause: PurgeCause::Purged, response: true, target }
     }
 
     #[test]
@@ -237,21 +237,21 @@ mod tests {
     fn received_purge_is_applied_once_and_forwarded_with_its_age() {
         let (mut own, mut out) = (Purges::default(), Outbox::default());
         own.handle_order(at(10_000), node(2), message(7, 4000, keys()), &mut out);
-        let (what, age) = (keys(), Duration::from_secs(4));
-        assert_eq!(out.pop(), Some(Output::Purge { id: 7, target: what, cause: PurgeCause::Purged, age }));
+        let (target, age) = (keys(), Duration::from_secs(4));
+        assert_eq!(out.pop(), Some(Output::Purge { id: 7, target, cause: PurgeCause::Purged, age }));
         own.report_applied(7, 1, &mut out);
-        assert_eq!(out.messages(), [(node(2), Message::Forgot(7, 1))]);
+        assert_eq!(out.messages(), [(node(2), Message::Purged(7, 1))]);
         own.handle_order(at(11_000), node(3), message(7, 0, keys()), &mut out);
-        assert_eq!(out.messages(), [(node(3), Message::Forgot(7, 0))], "no news");
+        assert_eq!(out.messages(), [(node(3), Message::Purged(7, 0))], "no news");
         own.send_remembered(at(12_000), node(4), &mut out);
         let again = Purge { response: false, ..message(7, 6000, keys()) };
-        assert_eq!(out.messages(), [(node(4), Message::Forget(again))]);
+        assert_eq!(out.messages(), [(node(4), Message::Purge(again))]);
     }
 
     #[test]
     fn object_revalidated_after_a_purge_is_kept() {
         let (mut own, mut out) = (Purges::default(), Outbox::default());
-        let below = |prefix: &[u8]| PurgeTarget::Below(BoundedBytes::of(prefix));
+        let below = |prefix: &[u8]| PurgeTarget::Below(BoundedBytes::truncated(prefix));
         own.issue(at(60_000), (1, keys(), PurgeCause::Gone), false, Default::default(), &mut out);
         own.issue(
             at(60_000),
@@ -278,7 +278,12 @@ mod tests {
         for id in 0..10_000 {
             let mut key = [0; 16];
             key[..8].copy_from_slice(&u64::to_le_bytes(id));
-            own.handle_order(at(id), node(2), message(id, 0, PurgeTarget::Keys(BoundedVec::of([Key(key)]))), &mut out);
+            own.handle_order(
+                at(id),
+                node(2),
+                message(id, 0, PurgeTarget::Keys(BoundedVec::truncated([Key(key)]))),
+                &mut out,
+            );
         }
         assert_eq!((own.orders.len(), own.applying.len()), (ORDERS_MAX, APPLYING_MAX));
         own.applying.clear();
@@ -287,7 +292,7 @@ mod tests {
             own.handle_order(
                 at(id),
                 node(2),
-                message(id, 0, PurgeTarget::Below(BoundedBytes::of(prefix.as_bytes()))),
+                message(id, 0, PurgeTarget::Below(BoundedBytes::truncated(prefix.as_bytes()))),
                 &mut out,
             );
         }
@@ -297,12 +302,12 @@ mod tests {
             PREFIXES_MAX
         );
         // A purge that matches every URL, or that has an impossible age, is ignored.
-        for (id, age, what) in [
-            (20_001, 0, PurgeTarget::Below(BoundedBytes::of(b"http://"))),
-            (20_002, 0, PurgeTarget::Below(BoundedBytes::of(b""))),
+        for (id, age, target) in [
+            (20_001, 0, PurgeTarget::Below(BoundedBytes::truncated(b"http://"))),
+            (20_002, 0, PurgeTarget::Below(BoundedBytes::truncated(b""))),
             (20_003, u64::MAX, keys()),
         ] {
-            own.handle_order(at(20_000), node(2), message(id, age, what), &mut out);
+            own.handle_order(at(20_000), node(2), message(id, age, target), &mut out);
             assert!(own.orders.iter().all(|order| order.id != id));
         }
         own.expire(at(20_000) + RETENTION);

@@ -20,7 +20,7 @@ use crate::schedule::Schedule;
 use crate::time::Instant;
 
 /// An inventory request is repeated if there is no response within this time.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between pulls from one peer, so that the changes of a busy peer arrive in batches.
 const PULL_INTERVAL: Duration = Duration::from_millis(100);
 /// The retry delay for a table that did not fit within the memory limit.
@@ -83,14 +83,20 @@ impl InventoryReplicas {
     }
 
     /// Records the epoch, sequence number and key count from a live peer's newest `Head`.
-    pub(crate) fn announced(&mut self, now: Instant, peer: NodeId, head: (Incarnation, u64, u64), random: &mut Random) {
+    pub(crate) fn handle_announcement(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        head: (Incarnation, u64, u64),
+        random: &mut Random,
+    ) {
         let audit_at = now + random.jitter(AUDIT_INTERVAL);
         self.replicas.entry(peer).or_insert_with(|| Replica::new(now, audit_at)).head = head;
         self.schedule(peer);
     }
 
     /// Drops the mirror of a peer that is gone.
-    pub(crate) fn forget(&mut self, peer: NodeId) {
+    pub(crate) fn remove_peer(&mut self, peer: NodeId) {
         self.replicas.remove(&peer);
         self.open.remove(&peer);
         self.schedule(peer);
@@ -123,10 +129,10 @@ impl InventoryReplicas {
     }
 
     /// Returns the memory used by all tables, in bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn size_bytes(&self) -> usize {
         self.replicas
             .values()
-            .map(|mirror| mirror.table.bytes() + mirror.fresh.as_ref().map_or(0, |fresh| fresh.table.bytes()))
+            .map(|mirror| mirror.table.size_bytes() + mirror.fresh.as_ref().map_or(0, |fresh| fresh.table.size_bytes()))
             .sum()
     }
 
@@ -149,7 +155,7 @@ impl InventoryReplicas {
 
     fn send_request(&mut self, now: Instant, peer: NodeId, out: &mut Outbox) {
         let needs = self.replicas.get(&peer).and_then(Replica::bytes_needed);
-        let fits = needs.is_none_or(|bytes| bytes <= self.bytes_max.saturating_sub(self.bytes()));
+        let fits = needs.is_none_or(|bytes| bytes <= self.bytes_max.saturating_sub(self.size_bytes()));
         let Some(mirror) = self.replicas.get_mut(&peer) else {
             return;
         };
@@ -158,8 +164,8 @@ impl InventoryReplicas {
             // source that a coordinator assigns.
             mirror.not_before = now + MEMORY_RETRY_DELAY;
         } else if let Some(request) = mirror.due_request(now) {
-            out.send(peer, mirror.begin(request));
-            self.open.insert(peer, (request, now + TIMEOUT));
+            out.send(peer, mirror.begin_request(request));
+            self.open.insert(peer, (request, now + REQUEST_TIMEOUT));
         }
         self.schedule(peer);
     }
@@ -173,35 +179,35 @@ impl InventoryReplicas {
     /// Recomputes when the next request to `peer` is due.
     fn schedule(&mut self, peer: NodeId) {
         let mirror = self.replicas.get(&peer).filter(|_| !self.open.contains_key(&peer));
-        self.waiting.set(peer, mirror.and_then(Replica::due));
+        self.waiting.set(peer, mirror.and_then(Replica::due_at));
     }
 
     /// Handles the response to `Message::Pull`.
-    pub(crate) fn delta(&mut self, now: Instant, peer: NodeId, delta: Delta, out: &mut Outbox) {
+    pub(crate) fn handle_delta(&mut self, now: Instant, peer: NodeId, delta: Delta, out: &mut Outbox) {
         self.handle_response(now, peer, InventoryRequest::Pull, |mirror| {
-            if !mirror.take_delta(&delta) {
+            if !mirror.apply_delta_response(&delta) {
                 out.misbehaved(peer, PeerFault::Inventory);
             }
         });
     }
 
-    /// Handles the response to `Message::PageAsk`.
-    pub(crate) fn page(&mut self, now: Instant, peer: NodeId, response: &PageResponse, out: &mut Outbox) {
+    /// Handles the response to `Message::PageRequest`.
+    pub(crate) fn handle_page(&mut self, now: Instant, peer: NodeId, response: &PageResponse, out: &mut Outbox) {
         self.handle_response(now, peer, InventoryRequest::Page(response.index), |mirror| {
             mirror.not_before = now;
             let geometry = Geometry::from(response.shape);
             match Page::from_parts(geometry, &response.counts, &response.remainders, response.sum) {
-                Some(page) if geometry.is_valid() => mirror.take_page(geometry, response, page),
+                Some(page) if geometry.is_valid() => mirror.apply_page(geometry, response, page),
                 _ => out.misbehaved(peer, PeerFault::Inventory),
             }
         });
     }
 
-    /// Handles the response to `Message::AuditAsk`. Pages whose checksums differ are fetched again.
-    pub(crate) fn audit(&mut self, now: Instant, peer: NodeId, audit: &Audit, random: &mut Random) {
+    /// Handles the response to `Message::AuditRequest`. Pages whose checksums differ are fetched again.
+    pub(crate) fn handle_audit(&mut self, now: Instant, peer: NodeId, audit: &Audit, random: &mut Random) {
         self.handle_response(now, peer, InventoryRequest::Audit, |mirror| {
             mirror.audit_at = now + random.jitter(AUDIT_INTERVAL);
-            mirror.take_audit(audit);
+            mirror.apply_audit(audit);
         });
     }
 
@@ -255,14 +261,14 @@ impl Replica {
     }
 
     /// Returns when the next request is due, or `None` if there is nothing to fetch or audit.
-    fn due(&self) -> Option<Instant> {
+    fn due_at(&self) -> Option<Instant> {
         let audit = || (self.epoch == self.head.0).then_some(self.audit_at);
         self.next_request().map(|_| self.not_before).or_else(audit)
     }
 
     /// Returns the request that is due now, if any.
     fn due_request(&self, now: Instant) -> Option<InventoryRequest> {
-        self.due().filter(|due| *due <= now).map(|_| self.next_request().unwrap_or(InventoryRequest::Audit))
+        self.due_at().filter(|due| *due <= now).map(|_| self.next_request().unwrap_or(InventoryRequest::Audit))
     }
 
     /// Returns the estimated size of a new table in bytes, if the next request starts one.
@@ -274,25 +280,25 @@ impl Replica {
     }
 
     /// Builds the message for a request, and allocates a new table if the request starts one.
-    fn begin(&mut self, request: InventoryRequest) -> Message {
+    fn begin_request(&mut self, request: InventoryRequest) -> Message {
         if self.bytes_needed().is_some() {
             let (epoch, _, count) = self.head;
             let geometry = Geometry::for_count(count);
-            let sequences = vec![0; geometry.pages()];
+            let sequences = vec![0; geometry.page_count()];
             self.fresh = Some(PendingTable { table: FingerprintTable::new(geometry), epoch, next: 0, sequences });
         }
         match request {
             InventoryRequest::Pull => Message::Pull(self.epoch, self.sequence),
             InventoryRequest::Page(index) => {
                 let geometry = self.fresh.as_ref().map_or(self.table.geometry(), |fresh| fresh.table.geometry());
-                Message::PageAsk(geometry.into(), index)
+                Message::PageRequest(geometry.into(), index)
             }
-            InventoryRequest::Audit => Message::AuditAsk(self.table.geometry().page_bits),
+            InventoryRequest::Audit => Message::AuditRequest(self.table.geometry().page_bits),
         }
     }
 
     /// Applies a delta. Returns false if it contradicts the table, which is then fetched again from scratch.
-    fn take_delta(&mut self, delta: &Delta) -> bool {
+    fn apply_delta_response(&mut self, delta: &Delta) -> bool {
         if delta.epoch != self.epoch || delta.after != self.sequence {
             self.behind(delta.epoch, delta.last);
         } else if delta.changes.is_empty() && delta.last != self.sequence {
@@ -307,12 +313,13 @@ impl Replica {
     }
 
     /// Marks the pages whose checksums differ from the owner's as damaged.
-    fn take_audit(&mut self, audit: &Audit) {
+    fn apply_audit(&mut self, audit: &Audit) {
         let comparable = audit.epoch == self.epoch
             && audit.sequence == self.sequence
-            && audit.sums.len() == self.table.geometry().pages();
+            && audit.sums.len() == self.table.geometry().page_count();
         if comparable {
-            let differs = |(index, sum): (usize, &u64)| (self.table.sum(index) != *sum).then_some(index as u16);
+            let differs =
+                |(index, sum): (usize, &u64)| (self.table.page_checksum(index) != *sum).then_some(index as u16);
             self.damaged = audit.sums.iter().enumerate().filter_map(differs).collect();
         }
     }
@@ -345,7 +352,7 @@ impl Replica {
         sound
     }
 
-    fn take_page(&mut self, geometry: Geometry, response: &PageResponse, page: Page) {
+    fn apply_page(&mut self, geometry: Geometry, response: &PageResponse, page: Page) {
         let index = usize::from(response.index);
         let Some(mut fresh) = self.fresh.take() else {
             if response.epoch == self.epoch && geometry == self.table.geometry() && self.table.replace(index, page) {
@@ -363,7 +370,7 @@ impl Replica {
         fresh.table.replace(index, page);
         fresh.sequences[index] = response.sequence;
         fresh.next += 1;
-        if usize::from(fresh.next) < geometry.pages() {
+        if usize::from(fresh.next) < geometry.page_count() {
             self.fresh = Some(fresh);
         } else {
             self.complete(fresh);

@@ -8,7 +8,7 @@ use core::time::Duration;
 use crate::identity::{Key, NodeId};
 use crate::message::{DEMANDS_MAX, Demand, Message};
 use crate::outbox::Outbox;
-use crate::popularity::{HALF_LIFE, Popularity, REQUEST};
+use crate::popularity::{HALF_LIFE, Popularity, REQUEST_WEIGHT};
 use crate::time::Instant;
 use crate::wire::BoundedVec;
 
@@ -18,7 +18,7 @@ const KEYS_MAX: usize = 8192;
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The demand that triggers a second copy. Twenty requests spread over a minute decay to about fourteen, which exceeds
 /// it.
-const SECOND_COPY: u32 = 12 * REQUEST;
+const SECOND_COPY_DEMAND: u32 = 12 * REQUEST_WEIGHT;
 /// Each further copy requires this many times the demand of the previous one.
 const STEP: u32 = 10;
 /// A copy that has not been made within this time can be assigned again.
@@ -87,14 +87,14 @@ impl Replication {
     }
 
     /// Records that this node's clients requested `key` this many times.
-    pub(crate) fn requested(&mut self, now: Instant, key: Key, times: u32) {
-        let news = times.saturating_mul(REQUEST);
+    pub(crate) fn record_requests(&mut self, now: Instant, key: Key, times: u32) {
+        let news = times.saturating_mul(REQUEST_WEIGHT);
         self.local.add(now, key, news);
-        self.note(now, key, news);
+        self.add_demand(now, key, news);
     }
 
     /// Adds `news` to the unreported demand for `key`, and schedules a report.
-    fn note(&mut self, now: Instant, key: Key, news: u32) {
+    fn add_demand(&mut self, now: Instant, key: Key, news: u32) {
         if self.unreported.is_empty() {
             self.report_at = now + REPORT_INTERVAL;
         }
@@ -104,15 +104,15 @@ impl Replication {
         }
     }
 
-    pub(crate) fn local(&self) -> &Popularity<Key> {
+    pub(crate) fn local_popularity(&self) -> &Popularity<Key> {
         &self.local
     }
 
     /// Adds the demand that a peer reports.
-    pub(crate) fn reported(&mut self, now: Instant, demands: &[Demand]) {
+    pub(crate) fn handle_demands(&mut self, now: Instant, demands: &[Demand]) {
         for demand in demands {
             // Cap the amount, because no node plausibly serves over 100,000 requests for one key between two reports.
-            self.demand.add(now, demand.key, demand.amount.min(100_000 * REQUEST));
+            self.demand.add(now, demand.key, demand.amount.min(100_000 * REQUEST_WEIGHT));
         }
     }
 
@@ -140,15 +140,15 @@ impl Replication {
         }
         if self.told.len() > KEYS_MAX {
             let local = &self.local;
-            self.told.retain(|key, _| local.amount(now, key) > REQUEST);
+            self.told.retain(|key, _| local.amount(now, key) > REQUEST_WEIGHT);
         }
         for (coordinator, demands) in reports {
             if coordinator == own {
-                self.reported(now, &demands);
+                self.handle_demands(now, &demands);
                 continue;
             }
             for some in demands.chunks(DEMANDS_MAX) {
-                out.send(coordinator, Message::Demands(BoundedVec::of(some.iter().copied())));
+                out.send(coordinator, Message::Demands(BoundedVec::truncated(some.iter().copied())));
             }
         }
     }
@@ -165,8 +165,8 @@ impl Replication {
         self.open.retain(|_, (_, until)| now < *until);
         self.refusals.retain(|_, refusal| now < refusal.until + PAUSE_MAX);
         let mut copies = Vec::new();
-        for (key, demand) in self.demand.tops(now, SCAN_MAX) {
-            if demand < SECOND_COPY || self.open.len() >= OPEN_MAX {
+        for (key, demand) in self.demand.most_requested(now, SCAN_MAX) {
+            if demand < SECOND_COPY_DEMAND || self.open.len() >= OPEN_MAX {
                 break;
             }
             if self.open.contains_key(&key) || !is_coordinator(key) {
@@ -176,7 +176,7 @@ impl Replication {
             for place in &mut places {
                 place.takes &= self.refusals.get(&(key, place.node)).is_none_or(|refusal| refusal.until <= now);
             }
-            if let Some((to, from)) = choose(&places, self.wanted(demand)) {
+            if let Some((to, from)) = choose_copy_route(&places, self.target_copies(demand)) {
                 self.open.insert(key, (to, now + COPY_TIMEOUT));
                 copies.push((to, key, from));
             }
@@ -186,7 +186,7 @@ impl Replication {
     }
 
     /// Records whether `from` stored the requested copy. After a refusal, another node can be chosen at once.
-    pub(crate) fn copied(&mut self, now: Instant, from: NodeId, key: Key, done: bool) {
+    pub(crate) fn handle_copy_finished(&mut self, now: Instant, from: NodeId, key: Key, done: bool) {
         let Some((_, until)) = self.open.get_mut(&key).filter(|(to, _)| *to == from) else { return };
         let earlier = self.refusals.remove(&(key, from));
         if done {
@@ -208,14 +208,14 @@ impl Replication {
         for key in untold {
             self.told.remove(&key);
             if self.local.amount(now, &key) > 0 {
-                self.note(now, key, 0);
+                self.add_demand(now, key, 0);
             }
         }
     }
 
-    fn wanted(&self, demand: u32) -> usize {
+    fn target_copies(&self, demand: u32) -> usize {
         let mut wanted = 1;
-        let mut bar = SECOND_COPY;
+        let mut bar = SECOND_COPY_DEMAND;
         while wanted < self.copies_max && demand >= bar {
             wanted += 1;
             bar = bar.saturating_mul(STEP);
@@ -224,9 +224,9 @@ impl Replication {
     }
 }
 
-/// Returns the receiver and the source for a new copy if there are fewer than `wanted`. The receiver has the most free
-/// space, and the source has the lowest load.
-pub(crate) fn choose(places: &[CopyTarget], wanted: usize) -> Option<(NodeId, NodeId)> {
+/// Returns the receiver and the source for a new copy if there are fewer than `wanted`. The receiver has the
+/// most free space, and the source has the lowest load.
+pub(crate) fn choose_copy_route(places: &[CopyTarget], wanted: usize) -> Option<(NodeId, NodeId)> {
     let holders = places.iter().filter(|place| place.holds);
     if holders.clone().count() >= wanted {
         return None;
@@ -265,10 +265,10 @@ mod tests {
             place(4, 50, 200, false),
             place(5, 20, 210, false),
         ];
-        assert_eq!(choose(&places, 3), Some((node(5), node(2))));
-        assert_eq!(choose(&places, 2), None);
-        assert_eq!(choose(&places[2..], 2), None, "nobody has it");
-        assert_eq!(choose(&[place(1, 0, 0, true), place(2, 0, 5, false)], 2), None, "nobody has room");
+        assert_eq!(choose_copy_route(&places, 3), Some((node(5), node(2))));
+        assert_eq!(choose_copy_route(&places, 2), None);
+        assert_eq!(choose_copy_route(&places[2..], 2), None, "nobody has it");
+        assert_eq!(choose_copy_route(&[place(1, 0, 0, true), place(2, 0, 5, false)], 2), None, "nobody has room");
     }
 
     #[test]
@@ -278,7 +278,7 @@ mod tests {
             let mut out = Outbox::default();
             for request in 0..requests {
                 let now = at(request * 60_000 / requests);
-                replication.requested(now, KEY, 1);
+                replication.record_requests(now, KEY, 1);
                 replication.report(now + REPORT_INTERVAL, node(1), |_| Some(node(1)), &mut out);
             }
             let places = [place(1, 0, 100, true), place(2, 0, 100, false), place(3, 0, 100, false)];
@@ -286,7 +286,7 @@ mod tests {
             assert_eq!(copies.len(), expected, "{requests} requests");
             // The copy is not requested again while it is outstanding. After a refusal, another node is chosen.
             assert!(replication.decide(at(63_000), node(1), |_| true, |_| places.to_vec()).is_empty());
-            replication.copied(at(63_500), node(2), KEY, false);
+            replication.handle_copy_finished(at(63_500), node(2), KEY, false);
             assert_eq!(replication.decide(at(64_000), node(1), |_| true, |_| places.to_vec()).len(), expected);
         }
     }
@@ -298,10 +298,10 @@ mod tests {
         let mut requested_at = Vec::new();
         for second in 0..1000 {
             let now = at(second * 1000);
-            replication.reported(now, &[Demand { key: KEY, amount: SECOND_COPY * 2 }]);
+            replication.handle_demands(now, &[Demand { key: KEY, amount: SECOND_COPY_DEMAND * 2 }]);
             for (to, key, _) in replication.decide(now, node(1), |_| true, |_| places.to_vec()) {
                 requested_at.push(second);
-                replication.copied(now, to, key, false);
+                replication.handle_copy_finished(now, to, key, false);
             }
         }
         assert_eq!(requested_at, [0, 10, 30, 70, 150, 310, 610, 910]);
@@ -312,9 +312,9 @@ mod tests {
     #[test]
     fn new_coordinator_receives_total_demand() {
         let (mut replication, mut out) = (Replication::new(3), Outbox::default());
-        (0..10).for_each(|_| replication.requested(at(0), KEY, 1));
+        (0..10).for_each(|_| replication.record_requests(at(0), KEY, 1));
         replication.report(at(2000), node(1), |_| Some(node(2)), &mut out);
-        replication.requested(at(2000), KEY, 1);
+        replication.record_requests(at(2000), KEY, 1);
         replication.report(at(4000), node(1), |_| Some(node(3)), &mut out);
         assert_eq!(demands(&mut out), [(node(2), 10), (node(3), 10)]);
     }
@@ -322,7 +322,7 @@ mod tests {
     #[test]
     fn demand_is_reported_again_when_coordinator_leaves() {
         let (mut replication, mut out) = (Replication::new(3), Outbox::default());
-        (0..10).for_each(|_| replication.requested(at(0), KEY, 1));
+        (0..10).for_each(|_| replication.record_requests(at(0), KEY, 1));
         replication.report(at(2000), node(1), |_| Some(node(2)), &mut out);
         assert_eq!(demands(&mut out), [(node(2), 10)]);
         replication.member_gone(at(2000), node(4));
@@ -335,7 +335,7 @@ mod tests {
     /// Returns the recipient and request count of each report that was sent.
     fn demands(out: &mut Outbox) -> Vec<(NodeId, u32)> {
         let told = |(to, message)| match message {
-            Message::Demands(demands) => (to, demands[0].amount / REQUEST),
+            Message::Demands(demands) => (to, demands[0].amount / REQUEST_WEIGHT),
             other => panic!("{other:?}"),
         };
         out.messages().into_iter().map(told).collect()

@@ -19,17 +19,17 @@ use core::time::Duration;
 use crate::health::Source;
 use crate::identity::NodeId;
 use crate::time::Instant;
-use crate::transfer::GROUP;
+use crate::transfer::GROUP_BYTES;
 
 /// The maximum number of concurrent requests for one object.
 pub const REQUESTS_MAX: usize = 4;
 /// A request with more than this much time remaining is slow, and another peer takes over part of it.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 /// A request is restarted if it would first deliver more than this many unneeded bytes. A restart costs a round trip
 /// and the data in flight.
-const SKIPPED: u64 = 4 * GROUP;
+const SKIPPED_BYTES: u64 = 4 * GROUP_BYTES;
 /// The window over which a peer's transfer rate is measured.
-const WINDOW: Duration = Duration::from_millis(250);
+const RATE_WINDOW: Duration = Duration::from_millis(250);
 
 /// Identifies a request within one [`RangeScheduler`]. Later requests have higher IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,7 +70,7 @@ struct Request {
     id: RequestId,
     source: Source,
     /// The range that the peer still has to deliver.
-    left: Range<u64>,
+    remaining_range: Range<u64>,
     /// The end of the range originally requested. It exceeds `left.end` if another peer has taken over the tail.
     requested_end: u64,
     heard_at: Instant,
@@ -119,18 +119,20 @@ impl RangeScheduler {
     }
 
     /// Records that `bytes` have arrived and passed verification.
-    pub fn arrived(&mut self, now: Instant, request: RequestId, bytes: Range<u64>) {
+    pub fn record_received(&mut self, now: Instant, request: RequestId, bytes: Range<u64>) {
         subtract(&mut self.missing, &bytes);
         let Some(index) = self.requests.iter().position(|each| each.id == request) else { return };
         let one = &mut self.requests[index];
-        one.left.start = one.left.start.max(bytes.end);
+        one.remaining_range.start = one.remaining_range.start.max(bytes.end);
         one.heard_at = now;
         one.measured += bytes.end - bytes.start;
         one.measure(now);
         // Resolve overlapping requests. The newer request wins as soon as it delivers; the older one wins only if it is
         // fast again.
-        let (left, is_slow) = (one.left.clone(), one.is_slow());
-        self.end(|each| each.id != request && overlap(&each.left, &left) && (each.id < request || !is_slow));
+        let (left, is_slow) = (one.remaining_range.clone(), one.is_slow());
+        self.end_requests(|each| {
+            each.id != request && overlap(&each.remaining_range, &left) && (each.id < request || !is_slow)
+        });
     }
 
     /// Records that `bytes` have come, or will come, from another source, so that they are not requested from a peer.
@@ -139,7 +141,7 @@ impl RangeScheduler {
     }
 
     /// Drops a request and its peer after a broken connection, corrupt data or a timeout.
-    pub fn failed(&mut self, request: RequestId) {
+    pub fn record_failure(&mut self, request: RequestId) {
         self.requests.retain(|each| each.id != request);
     }
 
@@ -156,7 +158,7 @@ impl RangeScheduler {
         let sending = self.requests.iter().filter(|request| !request.has_stalled(now)).count();
         let nothing_unasked = self.first_unrequested(now).is_none();
         if nothing_unasked || sending >= self.concurrency {
-            let slowest = self.slowest(now)?;
+            let slowest = self.slowest_request(now)?;
             self.concurrency = self.concurrency.max(sending + 1);
             if nothing_unasked {
                 self.requests[slowest].split_off_half(now);
@@ -178,36 +180,41 @@ impl RangeScheduler {
         }
         let silent = |request: &Request| request.heard_at + request.source.hedge_after;
         let sending = self.requests.iter().filter(|request| !request.has_stalled(now));
-        sending.map(|request| silent(request).min(request.measured_at + WINDOW)).min()
+        sending.map(|request| silent(request).min(request.measured_at + RATE_WINDOW)).min()
     }
 
     /// Ends the requests that are complete or would not deliver any missing bytes soon.
     fn end_finished_requests(&mut self) {
         let missing = core::mem::take(&mut self.missing);
         let is_next = |range: &Range<u64>, left: &Range<u64>| {
-            overlap(range, left) && range.start.saturating_sub(left.start) <= SKIPPED
+            overlap(range, left) && range.start.saturating_sub(left.start) <= SKIPPED_BYTES
         };
-        self.end(|each| !missing.iter().any(|range| is_next(range, &each.left)));
+        self.end_requests(|each| !missing.iter().any(|range| is_next(range, &each.remaining_range)));
         self.missing = missing;
     }
 
-    fn end(&mut self, is_over: impl Fn(&Request) -> bool) {
+    fn end_requests(&mut self, is_over: impl Fn(&Request) -> bool) {
         for index in (0..self.requests.len()).rev() {
             if !is_over(&self.requests[index]) {
                 continue;
             }
             let over = self.requests.remove(index);
-            if over.left.start < over.requested_end {
+            if over.remaining_range.start < over.requested_end {
                 self.cancelled.push(over.id);
             }
             // Prefer a source that has delivered its whole range, because it is known to work.
-            if over.left.is_empty() { self.idle.push_front(over.source) } else { self.idle.push_back(over.source) }
+            if over.remaining_range.is_empty() {
+                self.idle.push_front(over.source)
+            } else {
+                self.idle.push_back(over.source)
+            }
         }
     }
 
     /// Returns the first missing range that no active request covers. Stalled requests do not count.
     fn first_unrequested(&self, now: Instant) -> Option<Range<u64>> {
-        let sending = || self.requests.iter().filter(|request| !request.has_stalled(now)).map(|request| &request.left);
+        let sending =
+            || self.requests.iter().filter(|request| !request.has_stalled(now)).map(|request| &request.remaining_range);
         self.missing.iter().find_map(|gap| {
             let mut start = gap.start;
             while let Some(left) = sending().find(|left| left.contains(&start)) {
@@ -220,7 +227,7 @@ impl RangeScheduler {
     }
 
     /// Returns the index of the slow request with the most time remaining, among those that can be split.
-    fn slowest(&self, now: Instant) -> Option<usize> {
+    fn slowest_request(&self, now: Instant) -> Option<usize> {
         let helped = |request: &&Request| request.is_slow() && request.can_be_split() && !request.has_stalled(now);
         let slowest = self.requests.iter().filter(helped).max_by_key(|request| request.remaining())?.id;
         self.requests.iter().position(|request| request.id == slowest)
@@ -233,7 +240,7 @@ impl Request {
         Self {
             id,
             source,
-            left: bytes,
+            remaining_range: bytes,
             requested_end: asked_end,
             heard_at: now,
             measured_at: now,
@@ -244,7 +251,7 @@ impl Request {
 
     fn measure(&mut self, now: Instant) {
         let took = now.since(self.measured_at);
-        if took >= WINDOW {
+        if took >= RATE_WINDOW {
             let rate = u128::from(self.measured) * 1_000_000 / took.as_micros();
             self.rate = Some(u64::try_from(rate).unwrap_or(u64::MAX));
             (self.measured_at, self.measured) = (now, 0);
@@ -252,24 +259,26 @@ impl Request {
     }
 
     fn split_off_half(&mut self, now: Instant) {
-        self.left.end = (self.left.start + (self.left.end - self.left.start) / 2).next_multiple_of(GROUP);
+        self.remaining_range.end = (self.remaining_range.start
+            + (self.remaining_range.end - self.remaining_range.start) / 2)
+            .next_multiple_of(GROUP_BYTES);
         // Measure again before deciding whether the request is still slow.
         (self.measured_at, self.measured, self.rate) = (now, 0, None);
     }
 
     /// Returns the estimated time to the last byte, or `None` if the rate has not been measured yet.
     fn remaining(&self) -> Option<Duration> {
-        let left = u128::from(self.left.end.saturating_sub(self.left.start)) * 1000;
+        let left = u128::from(self.remaining_range.end.saturating_sub(self.remaining_range.start)) * 1000;
         let millis = left / u128::from(self.rate?.max(1));
         Some(Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)))
     }
 
     fn is_slow(&self) -> bool {
-        self.remaining().is_some_and(|remaining| remaining > SLOW)
+        self.remaining().is_some_and(|remaining| remaining > SLOW_THRESHOLD)
     }
 
     const fn can_be_split(&self) -> bool {
-        self.left.end.saturating_sub(self.left.start) > 2 * GROUP
+        self.remaining_range.end.saturating_sub(self.remaining_range.start) > 2 * GROUP_BYTES
     }
 
     /// Returns whether the same bytes should be requested from another peer.

@@ -7,8 +7,8 @@
 //! the whole groups that cover the spans, in ascending order (see [`groups_of`]). If the stream ends early, the
 //! transfer was interrupted.
 //!
-//! [`ResponseFrame::Growing`] is followed by [`ResponseFrame::Piece`] frames for the first span as the bytes arrive,
-//! and finally by [`ResponseFrame::Complete`] or [`ResponseFrame::BrokenOff`]. An empty piece means that the peer is
+//! [`ResponseFrame::Partial`] is followed by [`ResponseFrame::Piece`] frames for the first span as the bytes arrive,
+//! and finally by [`ResponseFrame::Complete`] or [`ResponseFrame::Interrupted`]. An empty piece means that the peer is
 //! itself waiting for data.
 //!
 //! Messages carry ages instead of timestamps, so the clocks of two nodes are never compared. As in [`crate::message`],
@@ -20,10 +20,10 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::Key;
-use crate::wire::{BODY_MAX, BoundedBytes, BoundedVec, WireError, frame, frame_head, split};
+use crate::wire::{BODY_MAX, BoundedBytes, BoundedVec, WireError, encode_frame, frame_head, split_frame};
 
 /// The size in bytes of a group, the smallest unit that can be verified independently. A group is 64 BLAKE3 chunks.
-pub const GROUP: u64 = 64 * 1024;
+pub const GROUP_BYTES: u64 = 64 * 1024;
 /// The maximum size of a transferred object, in bytes. Its list of chaining values takes 32 MiB.
 pub const OBJECT_MAX: u64 = 64 << 30;
 /// The maximum number of spans in one request.
@@ -42,7 +42,7 @@ pub const DIGEST_MAX: usize = 64;
 pub const PIECE_MAX: usize = BODY_MAX;
 
 /// The frame kind of [`GetRequest`].
-const GET: u8 = 1;
+const GET_FRAME: u8 = 1;
 const GET_MAX: usize = 1024;
 const HEAD_MAX: usize = 48 * 1024;
 const CONTROL_FRAME_MAX: usize = 128;
@@ -54,19 +54,19 @@ pub struct GetRequest {
     pub key: Key,
     /// If set, only the content with this BLAKE3 hash is acceptable. This is used to request missing parts of an
     /// object.
-    pub known: Option<[u8; 32]>,
+    pub known_object: Option<[u8; 32]>,
     /// Whether to send the content or only the metadata.
-    pub want: Want,
+    pub want: RequestedPart,
     /// Whether to send the list of chaining values before the content. A requester that already has the list can skip
     /// it.
-    pub list: bool,
+    pub needs_group_list: bool,
     /// The requested byte ranges. An empty list requests the whole object.
     pub spans: BoundedVec<Span, SPANS_MAX>,
 }
 
 /// The parts of an object that a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Want {
+pub enum RequestedPart {
     /// Only the metadata.
     Head,
     /// The metadata and the content.
@@ -133,7 +133,7 @@ pub struct FinishedObject {
 
 /// The metadata of an object that is still being downloaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GrowingObject {
+pub struct PartialObjectInfo {
     /// The metadata from upstream's response.
     pub description: Description,
     /// The content length in bytes, if upstream sent it.
@@ -147,7 +147,7 @@ pub enum ResponseFrame {
     /// The peer has the complete object.
     Finished(FinishedObject),
     /// The peer is still downloading the object.
-    Growing(GrowingObject),
+    Partial(PartialObjectInfo),
     /// The peer does not have the object, or not in the requested version.
     NotHere,
     /// The peer is too busy to serve the request. It may or may not have the object.
@@ -157,25 +157,25 @@ pub enum ResponseFrame {
     /// The whole span has been sent. Includes the object's BLAKE3 hash and length if its download has finished.
     Complete(Option<([u8; 32], u64)>),
     /// The peer cannot send the rest of the object that it was downloading.
-    BrokenOff,
+    Interrupted,
 }
 
 /// The frame kinds of `ResponseFrame`.
 mod kind {
-    pub(super) const FINISHED: u8 = 2;
-    pub(super) const GROWING: u8 = 3;
-    pub(super) const NOT_HERE: u8 = 4;
-    pub(super) const BUSY: u8 = 5;
-    pub(super) const PIECE: u8 = 6;
-    pub(super) const COMPLETE: u8 = 7;
-    pub(super) const BROKEN_OFF: u8 = 8;
+    pub(super) const FINISHED_FRAME: u8 = 2;
+    pub(super) const PARTIAL_FRAME: u8 = 3;
+    pub(super) const NOT_HERE_FRAME: u8 = 4;
+    pub(super) const BUSY_FRAME: u8 = 5;
+    pub(super) const PIECE_FRAME: u8 = 6;
+    pub(super) const COMPLETE_FRAME: u8 = 7;
+    pub(super) const INTERRUPTED_FRAME: u8 = 8;
 }
 
 impl GetRequest {
     /// Encodes this request as a frame.
     pub fn encode(&self) -> Vec<u8> {
         // Encoding fails only for sequences of unknown length, and a request contains none.
-        frame(GET, &postcard::to_allocvec(self).unwrap_or_default())
+        encode_frame(GET_FRAME, &postcard::to_allocvec(self).unwrap_or_default())
     }
 
     /// Decodes the request in a frame. Returns `None` if this version does not know the frame's kind.
@@ -184,8 +184,8 @@ impl GetRequest {
     ///
     /// Fails if the bytes are not a valid frame, or if the body is too long or invalid.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, WireError> {
-        let (kind, body, _) = split(bytes)?;
-        if kind == GET { bounded(body, GET_MAX).map(Some) } else { Ok(None) }
+        let (kind, body, _) = split_frame(bytes)?;
+        if kind == GET_FRAME { decode_bounded(body, GET_MAX).map(Some) } else { Ok(None) }
     }
 
     /// The maximum body size of a request, in bytes.
@@ -200,17 +200,17 @@ impl ResponseFrame {
     /// Returns `WireError::TooLong` if upstream's headers or a piece exceed the size limit.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
         let (kind, body, bound) = match self {
-            Self::Finished(finished) => (kind::FINISHED, postcard::to_allocvec(finished), HEAD_MAX),
-            Self::Growing(growing) => (kind::GROWING, postcard::to_allocvec(growing), HEAD_MAX),
-            Self::NotHere => (kind::NOT_HERE, Ok(Vec::new()), CONTROL_FRAME_MAX),
-            Self::Busy => (kind::BUSY, Ok(Vec::new()), CONTROL_FRAME_MAX),
-            Self::Piece(bytes) if bytes.len() <= PIECE_MAX => return Ok(frame(kind::PIECE, bytes)),
+            Self::Finished(finished) => (kind::FINISHED_FRAME, postcard::to_allocvec(finished), HEAD_MAX),
+            Self::Partial(partial) => (kind::PARTIAL_FRAME, postcard::to_allocvec(partial), HEAD_MAX),
+            Self::NotHere => (kind::NOT_HERE_FRAME, Ok(Vec::new()), CONTROL_FRAME_MAX),
+            Self::Busy => (kind::BUSY_FRAME, Ok(Vec::new()), CONTROL_FRAME_MAX),
+            Self::Piece(bytes) if bytes.len() <= PIECE_MAX => return Ok(encode_frame(kind::PIECE_FRAME, bytes)),
             Self::Piece(_) => return Err(WireError::TooLong),
-            Self::Complete(object) => (kind::COMPLETE, postcard::to_allocvec(object), CONTROL_FRAME_MAX),
-            Self::BrokenOff => (kind::BROKEN_OFF, Ok(Vec::new()), CONTROL_FRAME_MAX),
+            Self::Complete(object) => (kind::COMPLETE_FRAME, postcard::to_allocvec(object), CONTROL_FRAME_MAX),
+            Self::Interrupted => (kind::INTERRUPTED_FRAME, Ok(Vec::new()), CONTROL_FRAME_MAX),
         };
         let body = body.map_err(|_| WireError::BadBody)?;
-        if body.len() <= bound { Ok(frame(kind, &body)) } else { Err(WireError::TooLong) }
+        if body.len() <= bound { Ok(encode_frame(kind, &body)) } else { Err(WireError::TooLong) }
     }
 
     /// Decodes the response in a frame. Returns `None` if this version does not know the frame's kind.
@@ -219,27 +219,27 @@ impl ResponseFrame {
     ///
     /// Fails if the bytes are not a valid frame, or if the body is too long or invalid for its kind.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, WireError> {
-        let (kind, body, _) = split(bytes)?;
+        let (kind, body, _) = split_frame(bytes)?;
         Ok(Some(match kind {
-            kind::FINISHED => {
-                let finished: FinishedObject = bounded(body, HEAD_MAX)?;
+            kind::FINISHED_FRAME => {
+                let finished: FinishedObject = decode_bounded(body, HEAD_MAX)?;
                 if finished.size > OBJECT_MAX {
                     return Err(WireError::TooLong);
                 }
                 Self::Finished(finished)
             }
-            kind::GROWING => {
-                let growing: GrowingObject = bounded(body, HEAD_MAX)?;
-                if growing.total.is_some_and(|total| total > OBJECT_MAX) {
+            kind::PARTIAL_FRAME => {
+                let partial: PartialObjectInfo = decode_bounded(body, HEAD_MAX)?;
+                if partial.total.is_some_and(|total| total > OBJECT_MAX) {
                     return Err(WireError::TooLong);
                 }
-                Self::Growing(growing)
+                Self::Partial(partial)
             }
-            kind::NOT_HERE => Self::NotHere,
-            kind::BUSY => Self::Busy,
-            kind::PIECE => Self::Piece(body.to_vec()),
-            kind::COMPLETE => Self::Complete(bounded(body, CONTROL_FRAME_MAX)?),
-            kind::BROKEN_OFF => Self::BrokenOff,
+            kind::NOT_HERE_FRAME => Self::NotHere,
+            kind::BUSY_FRAME => Self::Busy,
+            kind::PIECE_FRAME => Self::Piece(body.to_vec()),
+            kind::COMPLETE_FRAME => Self::Complete(decode_bounded(body, CONTROL_FRAME_MAX)?),
+            kind::INTERRUPTED_FRAME => Self::Interrupted,
             _ => return Ok(None),
         }))
     }
@@ -248,25 +248,25 @@ impl ResponseFrame {
 /// Returns the frame header for a piece of `length` bytes (at most [`PIECE_MAX`]), so that a sender can write the data
 /// without copying it.
 pub fn piece_head(length: usize) -> Vec<u8> {
-    frame_head(kind::PIECE, length)
+    frame_head(kind::PIECE_FRAME, length)
 }
 
 /// Returns whether `kind` is the frame kind of a piece. The body of such a frame is raw content.
 pub fn is_piece(kind: u8) -> bool {
-    kind == kind::PIECE
+    kind == kind::PIECE_FRAME
 }
 
 impl HttpHeader {
     /// Creates a header. Returns `None` if the name or the value exceeds its length limit.
     pub fn new(name: &[u8], value: &[u8]) -> Option<Self> {
         let fits = name.len() <= HEADER_NAME_MAX && value.len() <= HEADER_VALUE_MAX;
-        fits.then(|| Self { name: BoundedBytes::of(name), value: BoundedBytes::of(value) })
+        fits.then(|| Self { name: BoundedBytes::truncated(name), value: BoundedBytes::truncated(value) })
     }
 }
 
 /// Returns the number of groups in an object of `size` bytes.
 pub const fn group_count(size: u64) -> u64 {
-    size.div_ceil(GROUP)
+    size.div_ceil(GROUP_BYTES)
 }
 
 /// Returns the indices of the groups that cover `spans` in an object of `size` bytes, as ascending, disjoint ranges. An
@@ -279,7 +279,7 @@ pub fn groups_of(spans: &[Span], size: u64) -> Vec<Range<u64>> {
         .iter()
         .map(|span| span.start..span.end.min(size))
         .filter(|bytes| !bytes.is_empty())
-        .map(|bytes| bytes.start / GROUP..group_count(bytes.end))
+        .map(|bytes| bytes.start / GROUP_BYTES..group_count(bytes.end))
         .collect();
     wanted.sort_unstable_by_key(|groups| groups.start);
     let mut apart: Vec<Range<u64>> = Vec::with_capacity(wanted.len());
@@ -292,7 +292,7 @@ pub fn groups_of(spans: &[Span], size: u64) -> Vec<Range<u64>> {
     apart
 }
 
-fn bounded<'a, T: Deserialize<'a>>(body: &'a [u8], bound: usize) -> Result<T, WireError> {
+fn decode_bounded<'a, T: Deserialize<'a>>(body: &'a [u8], bound: usize) -> Result<T, WireError> {
     if body.len() > bound {
         return Err(WireError::TooLong);
     }

@@ -50,7 +50,7 @@ pub struct Header {
 ///
 /// Fails if the length is too large or badly encoded. The next frame cannot be located, so the caller must close the
 /// stream.
-pub fn header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
+pub fn parse_header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
     let Some((kind, rest)) = bytes.split_first() else {
         return Ok(None);
     };
@@ -69,8 +69,8 @@ pub fn header(bytes: &[u8]) -> Result<Option<Header>, WireError> {
 }
 
 /// Splits `bytes` into the kind of the first frame, its body, and the remaining bytes.
-pub(crate) fn split(bytes: &[u8]) -> Result<(u8, &[u8], &[u8]), WireError> {
-    let header = header(bytes)?.ok_or(WireError::BadLength)?;
+pub(crate) fn split_frame(bytes: &[u8]) -> Result<(u8, &[u8], &[u8]), WireError> {
+    let header = parse_header(bytes)?.ok_or(WireError::BadLength)?;
     let rest = &bytes[header.head..];
     if rest.len() < header.body {
         return Err(WireError::BadLength);
@@ -80,7 +80,7 @@ pub(crate) fn split(bytes: &[u8]) -> Result<(u8, &[u8], &[u8]), WireError> {
 }
 
 /// Encodes a frame. The caller must keep `body` within [`BODY_MAX`].
-pub(crate) fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_frame(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_MAX + body.len());
     bytes.extend_from_slice(&frame_head(kind, body.len()));
     bytes.extend_from_slice(body);
@@ -106,7 +106,7 @@ pub struct BoundedVec<T, const MAX: usize>(Vec<T>);
 
 impl<T, const MAX: usize> BoundedVec<T, MAX> {
     /// Collects the first `MAX` items and drops the rest.
-    pub fn of(items: impl IntoIterator<Item = T>) -> Self {
+    pub fn truncated(items: impl IntoIterator<Item = T>) -> Self {
         Self(items.into_iter().take(MAX).collect())
     }
 }
@@ -220,8 +220,8 @@ pub struct ExtendedVec<T, const MAX: usize>(BoundedVec<T, MAX>);
 
 impl<T, const MAX: usize> ExtendedVec<T, MAX> {
     /// Collects the first `MAX` items and drops the rest.
-    pub fn of(items: impl IntoIterator<Item = T>) -> Self {
-        Self(BoundedVec::of(items))
+    pub fn truncated(items: impl IntoIterator<Item = T>) -> Self {
+        Self(BoundedVec::truncated(items))
     }
 }
 
@@ -235,7 +235,7 @@ impl<T, const MAX: usize> Deref for ExtendedVec<T, MAX> {
 
 impl<T: Extended + Serialize, const MAX: usize> Serialize for ExtendedVec<T, MAX> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (&self.0, BoundedVec::<T::More, MAX>::of(self.iter().map(T::extension))).serialize(serializer)
+        (&self.0, BoundedVec::<T::More, MAX>::truncated(self.iter().map(T::extension))).serialize(serializer)
     }
 }
 
@@ -256,7 +256,7 @@ pub struct BoundedBytes<const MAX: usize>(Vec<u8>);
 
 impl<const MAX: usize> BoundedBytes<MAX> {
     /// Copies the first `MAX` bytes and drops the rest.
-    pub fn of(bytes: &[u8]) -> Self {
+    pub fn truncated(bytes: &[u8]) -> Self {
         Self(bytes[..bytes.len().min(MAX)].to_vec())
     }
 }
@@ -305,20 +305,20 @@ mod tests {
 
     #[test]
     fn header_is_parsed_as_soon_as_it_is_complete() {
-        assert_eq!(header(&[]), Ok(None));
-        assert_eq!(header(&[7]), Ok(None));
-        assert_eq!(header(&[7, 5]), Ok(Some(Header { kind: 7, head: 2, body: 5 })));
-        assert_eq!(header(&[7, 0x85, 1]), Ok(Some(Header { kind: 7, head: 3, body: 133 })));
-        assert_eq!(header(&[7, 0x80, 0x80]), Ok(None));
-        assert_eq!(header(&[7, 0x80, 0x80, 4]), Ok(Some(Header { kind: 7, head: 4, body: BODY_MAX })));
-        assert_eq!(header(&[7, 0x81, 0x80, 4]), Err(WireError::TooLong));
-        assert_eq!(header(&[7, 0x80, 0x80, 0x80]), Err(WireError::BadLength));
+        assert_eq!(parse_header(&[]), Ok(None));
+        assert_eq!(parse_header(&[7]), Ok(None));
+        assert_eq!(parse_header(&[7, 5]), Ok(Some(Header { kind: 7, head: 2, body: 5 })));
+        assert_eq!(parse_header(&[7, 0x85, 1]), Ok(Some(Header { kind: 7, head: 3, body: 133 })));
+        assert_eq!(parse_header(&[7, 0x80, 0x80]), Ok(None));
+        assert_eq!(parse_header(&[7, 0x80, 0x80, 4]), Ok(Some(Header { kind: 7, head: 4, body: BODY_MAX })));
+        assert_eq!(parse_header(&[7, 0x81, 0x80, 4]), Err(WireError::TooLong));
+        assert_eq!(parse_header(&[7, 0x80, 0x80, 0x80]), Err(WireError::BadLength));
     }
 
     #[test]
     fn oversized_lists_are_refused() {
-        let claim = postcard::to_allocvec(&u64::MAX).unwrap();
-        assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&claim).is_err());
+        let lease_request = postcard::to_allocvec(&u64::MAX).unwrap();
+        assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&lease_request).is_err());
         let ten = postcard::to_allocvec(&alloc::vec![0u8; 10]).unwrap();
         assert!(postcard::from_bytes::<BoundedVec<u8, 9>>(&ten).is_err());
         assert!(postcard::from_bytes::<BoundedBytes<9>>(&ten).is_err());
@@ -328,14 +328,14 @@ mod tests {
     proptest! {
         #[test]
         fn frames_round_trip(kind: u8, body in prop::collection::vec(any::<u8>(), 0..300), after: Vec<u8>) {
-            let mut bytes = frame(kind, &body);
+            let mut bytes = encode_frame(kind, &body);
             bytes.extend_from_slice(&after);
-            prop_assert_eq!(split(&bytes), Ok((kind, &body[..], &after[..])));
+            prop_assert_eq!(split_frame(&bytes), Ok((kind, &body[..], &after[..])));
         }
 
         #[test]
         fn no_bytes_panic(bytes: Vec<u8>) {
-            let _ = split(&bytes);
+            let _ = split_frame(&bytes);
         }
     }
 }

@@ -18,14 +18,15 @@ pub fn members_agree(world: &World) -> bool {
         let node = &world.nodes[*number];
         let Some(cluster) = &node.cluster else { return false };
         let expected = islands[&node.partition].iter().filter(|id| **id != node.id);
-        cluster.members().eq(expected.copied()) && cluster.reachable().count() == cluster.members().len()
+        cluster.members().eq(expected.copied()) && cluster.reachable_members().count() == cluster.members().len()
     })
 }
 
 /// Returns whether every node has an up-to-date copy of every member's inventory.
 pub fn inventories_agree(world: &World) -> bool {
     let running = || world.nodes.iter().filter_map(|node| node.cluster.as_ref());
-    let sequences: BTreeMap<NodeId, u64> = running().map(|cluster| (cluster.own(), cluster.head().sequence)).collect();
+    let sequences: BTreeMap<NodeId, u64> =
+        running().map(|cluster| (cluster.own_node_id(), cluster.own_head().sequence)).collect();
     // Checking all nodes is slow, but `all` usually stops early at a node that is behind.
     running().all(|cluster| {
         cluster.status().members.iter().all(|member| {
@@ -45,8 +46,13 @@ pub fn holders_known(world: &World, key: Key) -> bool {
     running.iter().all(|number| {
         let node = &world.nodes[*number];
         let Some(cluster) = &node.cluster else { return false };
-        let named: BTreeSet<NodeId> =
-            cluster.plan(key).sources.iter().map(|source| source.peer).filter(|peer| !liars.contains(peer)).collect();
+        let named: BTreeSet<NodeId> = cluster
+            .plan_fetch(key)
+            .sources
+            .iter()
+            .map(|source| source.peer)
+            .filter(|peer| !liars.contains(peer))
+            .collect();
         let expected: BTreeSet<NodeId> = live.iter().copied().filter(|id| *id != node.id).collect();
         if expected.len() > 8 { named.is_subset(&expected) } else { named == expected }
     })

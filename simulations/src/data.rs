@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use imirror_protocol::message::{PurgeCause, PurgeTarget};
 use imirror_protocol::wire::BoundedVec;
-use imirror_protocol::{Input, Key, NodeId, Outcome, Output, Version};
+use imirror_protocol::{Input, Key, NodeId, Output, RequestOutcome, Version};
 
 use crate::world::{MILLI, Micros, SECOND, World};
 
-/// The stall timeout for a peer that has the whole object. `STALLED_GROWING` applies to a peer that is still
+/// The stall timeout for a peer that has the whole object. `PARTIAL_STALL_TIMEOUT` applies to a peer that is still
 /// downloading it.
-const STALLED: Micros = 250 * MILLI;
-const STALLED_GROWING: Micros = 2 * SECOND;
+const STALL_TIMEOUT: Micros = 250 * MILLI;
+const PARTIAL_STALL_TIMEOUT: Micros = 2 * SECOND;
 /// A client switches to another node if its node is unresponsive for this long.
 const CLIENT_TIMEOUT: Micros = SECOND;
 /// Every lease request must get a response within this time, whatever faults occur.
 const LEASE_RESPONSE_MAX: Micros = 500 * MILLI;
 const STARTUP_GRACE: Micros = SECOND;
-const STORE: u64 = 100 << 30;
+const STORE_BYTES: u64 = 100 << 30;
 
 /// The data plane of all nodes.
 #[derive(Default)]
@@ -81,7 +81,7 @@ struct Download {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
-    Asking,
+    AwaitingLease,
     Upstream,
     /// A dishonest node holds the lease and downloads nothing.
     Nothing,
@@ -148,7 +148,7 @@ impl DataPlane {
     }
 
     /// Returns how many bytes of `key` can be read from `node` now.
-    fn readable(&self, node: usize, key: Key) -> Option<u64> {
+    fn readable_bytes(&self, node: usize, key: Key) -> Option<u64> {
         if self.holds(node, key) {
             return self.sizes.get(&key).copied();
         }
@@ -165,21 +165,21 @@ impl World {
     /// Puts an object into a node's cache without a download.
     pub fn put(&mut self, node: usize, key: Key) {
         self.data.stored.entry(node).or_default().insert(key);
-        self.feed(node, Input::Stored(key));
+        self.handle_input(node, Input::Stored(key));
     }
 
     /// Starts a site-wide purge of `key` on `node`, as an operator would.
     pub fn purge(&mut self, node: usize, key: Key) {
         self.evict(node, key);
-        let (id, what) = (self.rng.next(), PurgeTarget::Keys(BoundedVec::of([key])));
-        self.feed(node, Input::Purge { id, target: what, cause: PurgeCause::Purged, response: true });
+        let (id, what) = (self.rng.next(), PurgeTarget::Keys(BoundedVec::truncated([key])));
+        self.handle_input(node, Input::Purge { id, target: what, cause: PurgeCause::Purged, response: true });
     }
 
     /// Evicts an object from a node's cache.
     pub fn evict(&mut self, node: usize, key: Key) {
         if self.data.stored.get_mut(&node).is_some_and(|keys| keys.remove(&key)) {
             self.data.evicted.insert(key);
-            self.feed(node, Input::Removed(key));
+            self.handle_input(node, Input::Removed(key));
         }
     }
 
@@ -191,8 +191,8 @@ impl World {
     }
 
     /// Makes `node` check whether `key` was revalidated within `age`, as a client request would.
-    pub fn confirm(&mut self, node: usize, key: Key, age: Duration) {
-        self.feed(node, Input::QueryFreshness { key, age });
+    pub fn revalidate(&mut self, node: usize, key: Key, age: Duration) {
+        self.handle_input(node, Input::QueryFreshness { key, age });
     }
 
     fn request_from_node(&mut self, node: usize, key: Key) {
@@ -200,7 +200,7 @@ impl World {
         if !self.responds(node) {
             return;
         }
-        self.feed(node, Input::Requested(key));
+        self.handle_input(node, Input::Requested(key));
         if !self.data.holds(node, key) && !self.data.downloads.contains_key(&(node, key)) {
             self.begin_download(node, key, None);
         }
@@ -208,7 +208,7 @@ impl World {
 
     fn begin_download(&mut self, node: usize, key: Key, copy_from: Option<NodeId>) {
         let Some(cluster) = &self.nodes[node].cluster else { return };
-        let plan = cluster.plan(key);
+        let plan = cluster.plan_fetch(key);
         let copy = copy_from.is_some();
         let mut sources: VecDeque<NodeId> = copy_from.into_iter().collect();
         if copy || !plan.is_sole() {
@@ -216,7 +216,7 @@ impl World {
         }
         let size = self.data.sizes.get(&key).copied().unwrap_or(1);
         let download = Download {
-            source: Source::Asking,
+            source: Source::AwaitingLease,
             present: 0,
             size,
             sources,
@@ -243,11 +243,11 @@ impl World {
         }
         if download.copy {
             self.data.downloads.remove(&(node, key));
-            return self.feed(node, Input::Copied { key, done: false });
+            return self.handle_input(node, Input::Copied { key, done: false });
         }
-        download.source = Source::Asking;
+        download.source = Source::AwaitingLease;
         download.keep = true;
-        self.feed(node, Input::RequestLease { key, broken });
+        self.handle_input(node, Input::RequestLease { key, broken });
     }
 
     fn follow(&mut self, node: usize, key: Key, peer: NodeId) {
@@ -257,19 +257,19 @@ impl World {
             download.source = Source::Peer(source);
             download.ready_at = now + reply;
             download.progress_at = now + reply;
-            self.feed(node, Input::RequestStarted(peer));
+            self.handle_input(node, Input::RequestStarted(peer));
         }
     }
 
     /// Carries out a state machine output that concerns the data plane.
     pub(crate) fn handle_output(&mut self, node: usize, output: Output) {
         match output {
-            Output::Granted { key, shared } => self.granted(node, key, shared),
-            Output::Follow { key, peer } if self.asks(node, key) => self.follow(node, key, peer),
+            Output::Granted { key, shared } => self.handle_lease_granted(node, key, shared),
+            Output::Follow { key, peer } if self.awaits_lease(node, key) => self.follow(node, key, peer),
             Output::Copy { key, from } => {
                 if self.data.holds(node, key) || self.data.downloads.contains_key(&(node, key)) {
                     let done = self.data.holds(node, key);
-                    self.feed(node, Input::Copied { key, done });
+                    self.handle_input(node, Input::Copied { key, done });
                 } else {
                     self.begin_download(node, key, Some(from));
                 }
@@ -279,7 +279,7 @@ impl World {
             Output::Purge { id, target: PurgeTarget::Keys(keys), .. } => {
                 let had = keys.iter().filter(|key| self.data.holds(node, **key)).count();
                 keys.iter().for_each(|key| self.evict(node, *key));
-                self.feed(node, Input::Purged { id, objects: had as u64 });
+                self.handle_input(node, Input::Purged { id, objects: had as u64 });
             }
             Output::PurgeFinished { objects, nodes, silent, .. } => {
                 self.data.purged.push((objects, nodes, silent.len()));
@@ -288,18 +288,18 @@ impl World {
         }
     }
 
-    fn asks(&self, node: usize, key: Key) -> bool {
-        self.data.downloads.get(&(node, key)).is_some_and(|download| download.source == Source::Asking)
+    fn awaits_lease(&self, node: usize, key: Key) -> bool {
+        self.data.downloads.get(&(node, key)).is_some_and(|download| download.source == Source::AwaitingLease)
     }
 
-    fn granted(&mut self, node: usize, key: Key, shared: bool) {
+    fn handle_lease_granted(&mut self, node: usize, key: Key, shared: bool) {
         let needless = self.is_redundant(node, key);
         let lost = self.refetch_reason(key);
         let (ready_at, liar) = (self.now + self.network.upstream_latency, self.nodes[node].is_dishonest);
         let Some(download) =
-            self.data.downloads.get_mut(&(node, key)).filter(|download| download.source == Source::Asking)
+            self.data.downloads.get_mut(&(node, key)).filter(|download| download.source == Source::AwaitingLease)
         else {
-            return self.feed(node, Input::Ended { key, stored: false });
+            return self.handle_input(node, Input::Ended { key, stored: false });
         };
         download.leased = true;
         download.ready_at = ready_at;
@@ -336,7 +336,7 @@ impl World {
     }
 
     /// Advances all transfers by one time step.
-    pub(crate) fn pump(&mut self) {
+    pub(crate) fn advance_downloads(&mut self) {
         if self.data.is_idle() {
             return self.report_loads(true);
         }
@@ -362,9 +362,9 @@ impl World {
                     && world.responds(peer)
                     && world.disk_works(peer)
                     && !world.nodes[peer].is_dishonest
-                    && world.data.readable(peer, key).is_some_and(|there| there > present)
+                    && world.data.readable_bytes(peer, key).is_some_and(|there| there > present)
             }
-            Source::Asking | Source::Nothing => false,
+            Source::AwaitingLease | Source::Nothing => false,
         };
         let moving: Vec<(usize, Key, Source)> = self
             .data
@@ -383,7 +383,7 @@ impl World {
                 let reader = &self.data.readers[*place];
                 self.responds(reader.node)
                     && self.disk_works(reader.node)
-                    && self.data.readable(reader.node, reader.key).is_some_and(|there| there > reader.got)
+                    && self.data.readable_bytes(reader.node, reader.key).is_some_and(|there| there > reader.got)
             })
             .collect();
         let mut users: BTreeMap<usize, u64> = BTreeMap::new();
@@ -397,7 +397,7 @@ impl World {
         let line = self.network.line * step / SECOND;
         for (node, key, source) in moving {
             let (share, there) = match source {
-                Source::Peer(peer) => (line / users[&peer].max(1), self.data.readable(peer, key).unwrap_or(0)),
+                Source::Peer(peer) => (line / users[&peer].max(1), self.data.readable_bytes(peer, key).unwrap_or(0)),
                 _ => (self.network.uplink * step / SECOND / upstream.max(1), u64::MAX),
             };
             let Some(download) = self.data.downloads.get_mut(&(node, key)) else { continue };
@@ -411,7 +411,7 @@ impl World {
         }
         for place in reading {
             let (node, key) = (self.data.readers[place].node, self.data.readers[place].key);
-            let there = self.data.readable(node, key).unwrap_or(0);
+            let there = self.data.readable_bytes(node, key).unwrap_or(0);
             let reader = &mut self.data.readers[place];
             let bytes = (line / users[&node].max(1)).max(1).min(there.saturating_sub(reader.got));
             reader.got += bytes;
@@ -434,15 +434,15 @@ impl World {
         let Some(download) = self.data.downloads.get_mut(&(node, key)) else { return };
         if download.leased && now >= download.reported_at + SECOND && download.present < download.size {
             download.reported_at = now;
-            self.feed(node, Input::Progress(key));
+            self.handle_input(node, Input::Progress(key));
         }
         let Some(download) = self.data.downloads.get(&(node, key)) else { return };
         if download.present >= download.size {
-            return self.completed(node, key);
+            return self.complete_download(node, key);
         }
         let (source, silent) = (download.source, now.saturating_sub(download.progress_at));
         match source {
-            Source::Asking
+            Source::AwaitingLease
                 if silent > LEASE_RESPONSE_MAX && self.awake_for(node, LEASE_RESPONSE_MAX + STARTUP_GRACE) =>
             {
                 self.violations.push(format!("a claim of node {node} was not answered for {silent} µs at {now}"));
@@ -454,31 +454,31 @@ impl World {
     }
 
     fn report_peer_outcome(&mut self, node: usize, key: Key, peer: usize, silent: Micros) {
-        let there = self.data.readable(peer, key);
+        let there = self.data.readable_bytes(peer, key);
         let alive = self.reaches(node, peer) && self.responds(peer);
         let outcome = match there {
             _ if alive && self.nodes[peer].is_dishonest && self.data.holds(peer, key) => {
                 self.data.lies += 1;
-                Some(Outcome::Wrong)
+                Some(RequestOutcome::Wrong)
             }
-            None if alive => Some(Outcome::NotHere),
-            _ if !alive && silent > STALLED => Some(Outcome::Broken),
-            _ if self.data.holds(peer, key) && silent > STALLED => Some(Outcome::Stalled),
-            _ if silent > STALLED_GROWING => Some(Outcome::Stalled),
+            None if alive => Some(RequestOutcome::NotHere),
+            _ if !alive && silent > STALL_TIMEOUT => Some(RequestOutcome::Broken),
+            _ if self.data.holds(peer, key) && silent > STALL_TIMEOUT => Some(RequestOutcome::Stalled),
+            _ if silent > PARTIAL_STALL_TIMEOUT => Some(RequestOutcome::Stalled),
             _ => None,
         };
         if let Some(outcome) = outcome {
             let id = self.nodes[peer].id;
-            self.feed(node, Input::RequestFinished { peer: id, outcome });
+            self.handle_input(node, Input::RequestFinished { peer: id, outcome });
             self.next_source(node, key, Some(id));
         }
     }
 
-    fn completed(&mut self, node: usize, key: Key) {
+    fn complete_download(&mut self, node: usize, key: Key) {
         let Some(download) = self.data.downloads.remove(&(node, key)) else { return };
         if let Source::Peer(peer) = download.source {
-            let outcome = Outcome::Served(Duration::from_millis(1));
-            self.feed(node, Input::RequestFinished { peer: self.nodes[peer].id, outcome });
+            let outcome = RequestOutcome::Served(Duration::from_millis(1));
+            self.handle_input(node, Input::RequestFinished { peer: self.nodes[peer].id, outcome });
         }
         if download.keep {
             self.put(node, key);
@@ -489,10 +489,10 @@ impl World {
             }
         }
         if download.leased {
-            self.feed(node, Input::Ended { key, stored: true });
+            self.handle_input(node, Input::Ended { key, stored: true });
         }
         if download.copy {
-            self.feed(node, Input::Copied { key, done: true });
+            self.handle_input(node, Input::Copied { key, done: true });
         }
     }
 
@@ -530,7 +530,7 @@ impl World {
             .data
             .readers
             .iter()
-            .filter(|reader| self.responds(reader.node) && self.data.readable(reader.node, reader.key).is_none())
+            .filter(|reader| self.responds(reader.node) && self.data.readable_bytes(reader.node, reader.key).is_none())
             .map(|reader| (reader.node, reader.key))
             .collect();
         for (node, key) in orphans {
@@ -556,9 +556,9 @@ impl World {
         for node in awake {
             let users = users.get(&node).copied().unwrap_or(0);
             let bytes: u64 =
-                self.data.stored_at(node).filter_map(|key| self.data.sizes.get(&key)).sum::<u64>().min(STORE);
+                self.data.stored_at(node).filter_map(|key| self.data.sizes.get(&key)).sum::<u64>().min(STORE_BYTES);
             let load = if idle { 0 } else { (users * 8).min(255) as u8 };
-            self.feed(node, Input::Load { load, free_space: 255 - (bytes * 255 / STORE) as u8, bytes });
+            self.handle_input(node, Input::Load { load, free_space: 255 - (bytes * 255 / STORE_BYTES) as u8, bytes });
         }
     }
 }

@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use imirror_simulations::report::{Series, by_size, chart, table};
-use imirror_simulations::scenarios::{ALL, Outcome};
+use imirror_simulations::report::{Series, by_size, render_chart, render_table};
+use imirror_simulations::scenarios::{ALL_SCENARIOS, Outcome};
 
 struct Options {
     nodes: Vec<usize>,
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     };
     let mut outcomes = Vec::new();
     for file in &options.with {
-        match read(file) {
+        match read_outcomes(file) {
             Ok(some) => outcomes.extend(some),
             Err(problem) => {
                 eprintln!("can't read {}: {problem}", file.display());
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     }
     let is_wished =
         |name: &str| options.scenarios.as_ref().is_none_or(|options| options.iter().any(|wish| wish == name));
-    for (name, scenario) in ALL.iter().filter(|(name, _)| is_wished(name)) {
+    for (name, scenario) in ALL_SCENARIOS.iter().filter(|(name, _)| is_wished(name)) {
         for nodes in &options.nodes {
             for seed in options.seeds.clone() {
                 let outcome = scenario(*nodes, seed);
@@ -52,9 +52,9 @@ fn main() -> ExitCode {
             }
         }
     }
-    println!("{}", table(&outcomes));
+    println!("{}", render_table(&outcomes));
     if let Some(dir) = &options.out
-        && let Err(problem) = write(dir, &outcomes)
+        && let Err(problem) = write_report(dir, &outcomes)
     {
         eprintln!("can't write to {}: {problem}", dir.display());
         return ExitCode::FAILURE;
@@ -79,7 +79,7 @@ fn parse_options(mut words: impl Iterator<Item = String>) -> Result<Options, Str
                 };
             }
             "--scenario" => {
-                let known = |name: &str| name == "none" || ALL.iter().any(|(known, _)| *known == name);
+                let known = |name: &str| name == "none" || ALL_SCENARIOS.iter().any(|(known, _)| *known == name);
                 if let Some(unknown) = value.split(',').find(|name| !known(name)) {
                     return Err(format!("there is no scenario {unknown}"));
                 }
@@ -93,16 +93,16 @@ fn parse_options(mut words: impl Iterator<Item = String>) -> Result<Options, Str
     Ok(options)
 }
 
-fn read(file: &Path) -> std::io::Result<Vec<Outcome>> {
+fn read_outcomes(file: &Path) -> std::io::Result<Vec<Outcome>> {
     Ok(serde_json::from_slice(&std::fs::read(file)?)?)
 }
 
-fn write(dir: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
+fn write_report(dir: &Path, outcomes: &[Outcome]) -> std::io::Result<()> {
     std::fs::create_dir_all(dir)?;
     std::fs::write(dir.join("results.json"), serde_json::to_string(outcomes)?)?;
     for (file, title, across, up, series) in charts(outcomes) {
         if series.iter().any(|line| !line.points.is_empty()) {
-            std::fs::write(dir.join(file), chart(title, across, up, &series))?;
+            std::fs::write(dir.join(file), render_chart(title, across, up, &series))?;
         }
     }
     Ok(())

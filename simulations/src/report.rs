@@ -22,7 +22,7 @@ const MARGIN: f64 = 60.0;
 const COLOURS: [&str; 6] = ["#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377"];
 
 /// Renders a line chart as SVG. Both axes start at zero.
-pub fn chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
+pub fn render_chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
     let points = || series.iter().flat_map(|line| &line.points);
     let right = points().map(|(x, _)| *x).fold(f64::MIN_POSITIVE, f64::max);
     let top = points().map(|(_, y)| *y).fold(f64::MIN_POSITIVE, f64::max);
@@ -31,7 +31,7 @@ pub fn chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"{WIDTH}\" height=\"{HEIGHT}\" fill=\"white\"/>\n<text x=\"{MARGIN}\" y=\"30\" font-size=\"16\">{}</text>\n",
-        escaped(title)
+        escape_xml(title)
     );
     for step in 0..=4 {
         let (across_value, up_value) = (right * f64::from(step) / 4.0, top * f64::from(step) / 4.0);
@@ -52,8 +52,8 @@ pub fn chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
         "<text x=\"{}\" y=\"{}\" text-anchor=\"middle\">{}</text>\n<text x=\"{MARGIN}\" y=\"50\">{}</text>",
         WIDTH / 2.0,
         HEIGHT - 15.0,
-        escaped(across),
-        escaped(up)
+        escape_xml(across),
+        escape_xml(up)
     );
     for (line, colour) in series.iter().zip(COLOURS.iter().cycle()) {
         let path: Vec<String> =
@@ -70,7 +70,7 @@ pub fn chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
             svg,
             "<text x=\"{}\" y=\"{level}\" fill=\"{colour}\">{}</text>",
             WIDTH - 240.0,
-            escaped(&line.name)
+            escape_xml(&line.name)
         );
     }
     svg.push_str("</svg>\n");
@@ -78,7 +78,7 @@ pub fn chart(title: &str, across: &str, up: &str, series: &[Series]) -> String {
 }
 
 /// Renders a Markdown table with a row for each measurement of each scenario and a column for each site size.
-pub fn table(outcomes: &[Outcome]) -> String {
+pub fn render_table(outcomes: &[Outcome]) -> String {
     let mut sizes: Vec<usize> = outcomes.iter().map(|outcome| outcome.nodes).collect();
     sizes.sort_unstable();
     sizes.dedup();
@@ -124,7 +124,7 @@ fn mean(values: &[f64]) -> Option<f64> {
     (!values.is_empty()).then(|| values.iter().sum::<f64>() / values.len() as f64)
 }
 
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }
 
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn chart_contains_every_point_and_escapes_text() {
         let series = [Series { name: "a < b".into(), points: vec![(0.0, 0.0), (1.0, 2.0)] }];
-        let svg = chart("t & u", "s", "n", &series);
+        let svg = render_chart("t & u", "s", "n", &series);
         assert!(svg.contains("60.0,340.0 660.0,60.0"), "{svg}");
         assert!(svg.contains("a &lt; b") && svg.contains("t &amp; u"));
         assert_eq!(svg.matches("<text").count(), svg.matches("</text>").count());
@@ -152,7 +152,7 @@ mod tests {
             series: Vec::new(),
             wrongs: Vec::new(),
         };
-        let text = table(&[outcome(10, 1, 1.0), outcome(10, 2, 3.0), outcome(100, 1, 5.0)]);
+        let text = render_table(&[outcome(10, 1, 1.0), outcome(10, 2, 3.0), outcome(100, 1, 5.0)]);
         assert!(text.contains("| scenario | figure | 10 nodes | 100 nodes |"));
         assert!(text.contains("| s | f | 2.00 (at most 3.00) | 5.00 |"), "{text}");
     }

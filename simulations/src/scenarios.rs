@@ -41,7 +41,7 @@ pub struct Outcome {
 pub type Scenario = fn(usize, u64) -> Outcome;
 
 /// All scenarios with their names.
-pub const ALL: &[(&str, Scenario)] = &[
+pub const ALL_SCENARIOS: &[(&str, Scenario)] = &[
     ("cold start", cold_start),
     ("cold start by one address", cold_start_with_one_seed),
     ("churn", churn),
@@ -57,7 +57,7 @@ pub const ALL: &[(&str, Scenario)] = &[
 
 const MB: u64 = 1 << 20;
 /// The time within which the site must recover after the faults stop.
-const LIMIT: Duration = Duration::from_secs(90);
+const TIME_LIMIT: Duration = Duration::from_secs(90);
 
 struct ScenarioRun {
     outcome: Outcome,
@@ -131,10 +131,10 @@ impl ScenarioRun {
     }
 
     /// Checks that the site recovers, then makes all nodes request the same new object at once.
-    fn end(mut self) -> Outcome {
-        self.expect("agreement about members", LIMIT, members_agree);
-        self.expect("end of downloads", LIMIT, |world| world.data.is_idle());
-        self.expect("agreement about inventories", LIMIT, inventories_agree);
+    fn finish(mut self) -> Outcome {
+        self.expect("agreement about members", TIME_LIMIT, members_agree);
+        self.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
+        self.expect("agreement about inventories", TIME_LIMIT, inventories_agree);
         // Coordinators that were unresponsive during the faults are skipped for another second.
         self.world.run(Duration::from_secs(3));
         self.request_from_all_nodes();
@@ -150,13 +150,13 @@ impl ScenarioRun {
         for node in sound {
             self.world.request(node, key);
         }
-        self.expect("end of the last download", LIMIT, |world| world.data.is_idle());
+        self.expect("end of the last download", TIME_LIMIT, |world| world.data.is_idle());
         let fetches = self.world.data.upstream_fetches.get(&key).copied().unwrap_or(0);
         let lossy = self.world.network.loss > 0 || self.world.nodes.iter().any(|node| node.is_dishonest);
         if fetches != 1 && !lossy {
             self.outcome.wrongs.push(format!("everybody wanted one thing and upstream sent it {fetches} times"));
         }
-        self.expect("agreement about holders", LIMIT, |world| holders_known(world, key));
+        self.expect("agreement about holders", TIME_LIMIT, |world| holders_known(world, key));
         self.record_measurement("upstream fetches of the last object", fetches as f64);
     }
 
@@ -208,7 +208,7 @@ pub fn cold_start(nodes: usize, seed: u64) -> Outcome {
     run.world.run(Duration::from_secs(40));
     let gossip = run.idle_gossip(20);
     run.record_measurement("idle gossip B/s/node", gossip);
-    run.end()
+    run.finish()
 }
 
 /// Starts all nodes at once, with a single seed address and no other discovery.
@@ -220,7 +220,7 @@ pub fn cold_start_with_one_seed(nodes: usize, seed: u64) -> Outcome {
     }
     let took = run.expect("membership", Duration::from_secs(30), members_agree);
     run.record_measurement("membership s", took.as_secs_f64());
-    run.end()
+    run.finish()
 }
 
 /// Crashes, freezes and restarts nodes while clients send requests.
@@ -275,7 +275,7 @@ pub fn churn(nodes: usize, seed: u64) -> Outcome {
         .into_iter()
         .for_each(|node| run.world.start(node));
     run.fetches_per_object();
-    run.end()
+    run.finish()
 }
 
 /// Partitions the site into two halves that keep serving, and then heals the partition.
@@ -290,16 +290,16 @@ pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
             run.world.request(node, *key);
             run.world.run(Duration::from_millis(300));
         }
-        let took = run.expect("agreement within the halves", LIMIT, members_agree);
+        let took = run.expect("agreement within the halves", TIME_LIMIT, members_agree);
         run.record_measurement("split noticed s", took.as_secs_f64() + 3.0);
         // The pause can be shorter or longer than the idle timeout of connections.
         let pause = 1 + run.rng.below(20);
         run.world.run(Duration::from_secs(pause));
         (0..nodes).for_each(|node| run.world.set_partition(node, 0));
-        let took = run.expect("one site again", LIMIT, members_agree);
+        let took = run.expect("one site again", TIME_LIMIT, members_agree);
         run.record_measurement(if round == 0 { "first healing s" } else { "second healing s" }, took.as_secs_f64());
     }
-    run.end()
+    run.finish()
 }
 
 /// Makes twenty clients per node request the same uncached 500 MB object at once.
@@ -356,7 +356,7 @@ pub fn release(nodes: usize, clients: usize, size: u64, seed: u64) -> Outcome {
     if bytes > size * 105 / 100 {
         run.outcome.wrongs.push(format!("upstream sent {:.2} times what it had", bytes as f64 / size as f64));
     }
-    run.end()
+    run.finish()
 }
 
 /// Restarts each node with a newer protocol version, one at a time and under load.
@@ -392,7 +392,7 @@ pub fn rolling_upgrade(nodes: usize, seed: u64) -> Outcome {
     if fetches as usize > objects {
         run.outcome.wrongs.push(format!("{objects} objects were fetched {fetches} times"));
     }
-    run.end()
+    run.finish()
 }
 
 /// Makes one node in five dishonest. These nodes advertise objects falsely, serve corrupt bytes, ignore their download
@@ -417,10 +417,10 @@ pub fn dishonest_nodes(nodes: usize, seed: u64) -> Outcome {
         run.world.inject(liar, victim, noise);
         run.world.run(Duration::from_millis(500));
     }
-    run.expect("end of downloads", LIMIT, |world| world.data.is_idle());
+    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
     run.record_measurement("wrong bytes noticed", run.world.data.lies as f64);
     run.fetches_per_object();
-    run.end()
+    run.finish()
 }
 
 /// Makes clocks jump forward, and restarts nodes with clocks that have gone back.
@@ -442,11 +442,11 @@ pub fn clock_jumps(nodes: usize, seed: u64) -> Outcome {
         }
         if let Some(at) = run.any_running() {
             run.world.request(at, *wanted);
-            run.world.confirm(at, *wanted, Duration::from_secs(1));
+            run.world.revalidate(at, *wanted, Duration::from_secs(1));
         }
         run.world.run(Duration::from_secs(1));
     }
-    run.end()
+    run.finish()
 }
 
 /// Gives one node in five a disk that stalls every other second. Healthy nodes have copies of the same objects.
@@ -470,7 +470,7 @@ pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
         }
         run.world.run(Duration::from_millis(300));
     }
-    run.expect("end of downloads", LIMIT, |world| world.data.is_idle());
+    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
     let slowest = run.world.data.slowest();
     run.record_measurement("slowest client s", slowest);
     run.fetches_per_object();
@@ -478,7 +478,7 @@ pub fn slow_disk(nodes: usize, seed: u64) -> Outcome {
         run.outcome.wrongs.push("what a sound node had was fetched from upstream".into());
     }
     (0..slow).for_each(|node| run.world.nodes[node].slow_disk = false);
-    run.end()
+    run.finish()
 }
 
 fn members_of(world: &World, node: usize) -> usize {
@@ -493,6 +493,6 @@ pub fn key(number: u64) -> Key {
 /// Starts a drain on `node` and offers all its objects to the other nodes.
 fn offer_all(world: &mut World, node: usize) {
     let stored: Vec<Key> = world.data.stored_at(node).collect();
-    world.feed(node, Input::Drain(true));
-    stored.into_iter().for_each(|key| world.feed(node, Input::Offer(key)));
+    world.handle_input(node, Input::Drain(true));
+    stored.into_iter().for_each(|key| world.handle_input(node, Input::Offer(key)));
 }

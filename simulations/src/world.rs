@@ -29,7 +29,7 @@ const IDLE_TIMEOUT: Micros = 10 * SECOND;
 /// Timeout for a dial that gets no response.
 const DIAL_TIMEOUT: Micros = SECOND;
 /// The size of the IP, UDP and QUIC headers of each message, in bytes.
-const HEADERS: u64 = 48;
+const PACKET_HEADER_BYTES: u64 = 48;
 /// The maximum number of outputs for one input. More than this counts as a violation.
 const OUTPUTS_MAX: usize = 20_000;
 
@@ -205,11 +205,11 @@ impl World {
         node.wake = None;
         let stored: Vec<Key> = self.data.stored_at(number).collect();
         for key in stored {
-            self.feed(number, Input::Stored(key));
+            self.handle_input(number, Input::Stored(key));
         }
-        self.feed(number, Input::Tick);
+        self.handle_input(number, Input::Tick);
         for other in self.nodes[number].remembered.clone() {
-            self.feed(number, Input::Discovered { address: address(other), peer: None });
+            self.handle_input(number, Input::Discovered { address: address(other), peer: None });
         }
     }
 
@@ -235,8 +235,8 @@ impl World {
     /// Announces a node to all others, and all others to that node.
     pub fn announce(&mut self, number: usize) {
         for other in (0..self.nodes.len()).filter(|other| *other != number) {
-            self.feed(other, Input::Discovered { address: address(number), peer: Some(self.nodes[number].id) });
-            self.feed(number, Input::Discovered { address: address(other), peer: Some(self.nodes[other].id) });
+            self.handle_input(other, Input::Discovered { address: address(number), peer: Some(self.nodes[number].id) });
+            self.handle_input(number, Input::Discovered { address: address(other), peer: Some(self.nodes[other].id) });
         }
     }
 
@@ -250,7 +250,7 @@ impl World {
 
     /// Shuts a node down cleanly, notifying its peers.
     pub fn leave(&mut self, number: usize) {
-        self.feed(number, Input::Leave);
+        self.handle_input(number, Input::Leave);
         let open: Vec<u64> = self.nodes[number].connections.values().flatten().copied().collect();
         for connection in open {
             self.close(number, connection);
@@ -267,7 +267,7 @@ impl World {
     /// Moves a node's monotonic clock forward.
     pub fn jump_clock(&mut self, number: usize, micros: Micros) {
         self.nodes[number].clock += micros;
-        self.feed(number, Input::Tick);
+        self.handle_input(number, Input::Tick);
     }
 
     /// Moves a node to a network partition.
@@ -336,7 +336,7 @@ impl World {
     }
 
     /// Passes `input` to a node and carries out the resulting outputs.
-    pub fn feed(&mut self, number: usize, input: Input) {
+    pub fn handle_input(&mut self, number: usize, input: Input) {
         let node = &mut self.nodes[number];
         let now = Instant::from_micros(self.now + node.clock);
         let Some(cluster) = &mut node.cluster else { return };
@@ -351,7 +351,7 @@ impl World {
             self.schedule(at, Event::Wake(number));
         }
         for output in outputs {
-            self.execute(number, output);
+            self.execute_output(number, output);
         }
     }
 
@@ -369,7 +369,7 @@ impl World {
         self.schedule(self.now + self.network.upstream_latency, Event::UpstreamResponse { at: number, key, life });
     }
 
-    fn execute(&mut self, number: usize, output: Output) {
+    fn execute_output(&mut self, number: usize, output: Output) {
         match output {
             Output::Send { to, frame, lane } => self.send(number, to, frame, lane),
             Output::Dial(address) => self.dial(number, address),
@@ -398,7 +398,7 @@ impl World {
     fn send(&mut self, from: usize, to: NodeId, bytes: Vec<u8>, lane: Lane) {
         let node = &mut self.nodes[from];
         let Some(number) = node.connections.get(&to).and_then(|all| all.last()).copied() else { return };
-        let size = bytes.len() as u64 + HEADERS;
+        let size = bytes.len() as u64 + PACKET_HEADER_BYTES;
         node.sent += size;
         *self.sent_by_kind.entry(bytes.first().copied().unwrap_or_default()).or_default() += size;
         node.line_free = node.line_free.max(self.now) + size * SECOND / self.network.line;
@@ -452,7 +452,7 @@ impl World {
         for id in ids {
             let Some(connection) = self.connections.get(&id) else { continue };
             let [a, b] = connection.ends;
-            let whole = self.reaches(a, b) && self.knows(a, id) && self.knows(b, id);
+            let whole = self.reaches(a, b) && self.has_member(a, id) && self.has_member(b, id);
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             if whole && connection.cut.is_some() {
                 connection.cut = None;
@@ -468,7 +468,7 @@ impl World {
         }
     }
 
-    fn knows(&self, number: usize, id: u64) -> bool {
+    fn has_member(&self, number: usize, id: u64) -> bool {
         let Some(connection) = self.connections.get(&id) else { return false };
         let other = connection.ends[usize::from(connection.ends[0] == number)];
         self.nodes[number].connections.get(&self.nodes[other].id).is_some_and(|known| known.contains(&id))
@@ -492,14 +492,14 @@ impl World {
             Event::Wake(at) => {
                 if self.nodes[at].wake.is_some_and(|wake| wake <= self.now) {
                     self.nodes[at].wake = None;
-                    self.feed(at, Input::Tick);
+                    self.handle_input(at, Input::Tick);
                 }
             }
             Event::Dialled { from, to } => self.accept(from, to),
             Event::Connected { at, peer, connection, dialled } => self.connect(at, peer, connection, dialled),
             Event::DialFailed { at, address, life } => {
                 if self.nodes[at].lives == life {
-                    self.feed(at, Input::DialFailed(address));
+                    self.handle_input(at, Input::DialFailed(address));
                 }
             }
             Event::Deliver { at, connection, bytes } => self.deliver(at, connection, bytes),
@@ -515,12 +515,12 @@ impl World {
                 if self.nodes[at].lives == life {
                     let version = Some(self.data.version_of(key));
                     let ago = Duration::from_micros(self.network.upstream_latency);
-                    self.feed(at, Input::Revalidated { key, version, ago });
+                    self.handle_input(at, Input::Revalidated { key, version, ago });
                 }
             }
             Event::Pump => {
                 self.pumping = false;
-                self.pump();
+                self.advance_downloads();
             }
         }
     }
@@ -547,14 +547,17 @@ impl World {
         self.nodes[at].connections.entry(peer_id).or_default().push(connection);
         self.nodes[at].remembered.insert(peer);
         let id = ConnectionId(connection);
-        self.feed(at, Input::Connected { peer: peer_id, connection: id, address: Some(address(peer)), dialled });
+        self.handle_input(
+            at,
+            Input::Connected { peer: peer_id, connection: id, address: Some(address(peer)), dialled },
+        );
         if !self.reaches(at, peer) {
             self.check_connections();
         }
     }
 
     fn deliver(&mut self, at: usize, connection: u64, bytes: Vec<u8>) {
-        if !self.knows(at, connection) {
+        if !self.has_member(at, connection) {
             return;
         }
         let Some(known) = self.connections.get(&connection) else { return };
@@ -563,7 +566,7 @@ impl World {
         self.delivered += 1;
         let sum = bytes.iter().fold(self.now ^ (at as u64) << 48, |sum, byte| sum.rotate_left(5) ^ u64::from(*byte));
         self.trace = Rng::seeded(self.trace ^ sum).next();
-        self.feed(at, Input::Received { from, bytes });
+        self.handle_input(at, Input::Received { from, bytes });
     }
 
     fn closed(&mut self, at: usize, connection: u64) {
@@ -571,9 +574,9 @@ impl World {
         let end = usize::from(known.ends[1] == at);
         known.open[end] = false;
         let peer = self.nodes[known.ends[1 - end]].id;
-        if self.knows(at, connection) {
+        if self.has_member(at, connection) {
             self.forget_connection(at, connection);
-            self.feed(at, Input::Disconnected { peer, connection: ConnectionId(connection) });
+            self.handle_input(at, Input::Disconnected { peer, connection: ConnectionId(connection) });
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use imirror_protocol::{Input, Key, NodeId, PeerFault, REQUEST};
+use imirror_protocol::{Input, Key, NodeId, PeerFault, REQUEST_WEIGHT};
 use imirror_simulations::checks::{holders_known, inventories_agree, members_agree, safety_violations};
 use imirror_simulations::{NetworkModel, World};
 
@@ -13,7 +13,7 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-fn site(count: usize, seed: u64) -> World {
+fn start_site(count: usize, seed: u64) -> World {
     let mut world = World::new(NetworkModel::default(), count, seed);
     (0..count).for_each(|node| world.start(node));
     world.announce_all();
@@ -25,10 +25,10 @@ fn key(number: u64) -> Key {
     Key(NodeId::of_public_key(&number.to_le_bytes()).0)
 }
 
-/// Returns a key whose coordinator is the node `home`.
-fn key_at_home(world: &World, home: usize) -> Option<Key> {
-    let cluster = world.nodes[home].cluster.as_ref()?;
-    (0..1000).map(key).find(|key| cluster.coordinator_for(*key) == cluster.own())
+/// Returns a key whose coordinator is the node `coordinator`.
+fn key_coordinated_by(world: &World, coordinator: usize) -> Option<Key> {
+    let cluster = world.nodes[coordinator].cluster.as_ref()?;
+    (0..1000).map(key).find(|key| cluster.coordinator_for(*key) == cluster.own_node_id())
 }
 
 #[track_caller]
@@ -58,7 +58,7 @@ fn joining_nodes_learn_each_others_inventory() {
 
 #[test]
 fn concurrent_requests_cause_one_upstream_download() {
-    let mut world = site(3, 2);
+    let mut world = start_site(3, 2);
     world.publish(KEY, 20 * MB);
     (0..3).for_each(|node| world.request(node, KEY));
     world.run_until(seconds(30), |world| world.data.is_idle()).expect("served");
@@ -70,9 +70,9 @@ fn concurrent_requests_cause_one_upstream_download() {
 
 #[test]
 fn follower_resumes_the_download_when_the_fetcher_crashes() {
-    for home in 0..3 {
-        let mut world = site(3, 3);
-        let key = key_at_home(&world, home).unwrap();
+    for coordinator in 0..3 {
+        let mut world = start_site(3, 3);
+        let key = key_coordinated_by(&world, coordinator).unwrap();
         world.publish(key, 50 * MB);
         world.request(1, key);
         world.run(seconds(1));
@@ -81,7 +81,7 @@ fn follower_resumes_the_download_when_the_fetcher_crashes() {
         world.run(seconds(1));
         world.crash(1);
         world.run_until(seconds(30), |world| world.data.is_idle()).expect("served");
-        assert_eq!(world.data.upstream_fetches[&key], 2, "the home is {home}");
+        assert_eq!(world.data.upstream_fetches[&key], 2, "the home is {coordinator}");
         // The second downloader resumes after the bytes that it received from the first.
         assert!(world.data.upstream_bytes[&key] < 55 * MB, "{} bytes", world.data.upstream_bytes[&key]);
         assert_safe(&world);
@@ -90,8 +90,8 @@ fn follower_resumes_the_download_when_the_fetcher_crashes() {
 
 #[test]
 fn download_proceeds_when_the_coordinator_has_crashed() {
-    let mut world = site(3, 4);
-    let key = key_at_home(&world, 0).unwrap();
+    let mut world = start_site(3, 4);
+    let key = key_coordinated_by(&world, 0).unwrap();
     world.publish(key, MB);
     world.crash(0);
     // Send the requests before any node has detected the crash.
@@ -104,14 +104,14 @@ fn download_proceeds_when_the_coordinator_has_crashed() {
 
 #[test]
 fn concurrent_freshness_queries_cause_one_revalidation() {
-    let mut world = site(3, 5);
-    (0..3).for_each(|node| world.confirm(node, KEY, seconds(10)));
+    let mut world = start_site(3, 5);
+    (0..3).for_each(|node| world.revalidate(node, KEY, seconds(10)));
     world.run(seconds(1));
-    (0..3).for_each(|node| world.confirm(node, KEY, seconds(10)));
+    (0..3).for_each(|node| world.revalidate(node, KEY, seconds(10)));
     world.run(seconds(1));
     assert_eq!((world.data.questions, world.data.fresh), (1, 5));
     world.run(seconds(10));
-    world.confirm(1, KEY, seconds(10));
+    world.revalidate(1, KEY, seconds(10));
     world.run(seconds(1));
     assert_eq!(world.data.questions, 2);
     assert_safe(&world);
@@ -119,7 +119,7 @@ fn concurrent_freshness_queries_cause_one_revalidation() {
 
 #[test]
 fn popular_object_is_replicated_and_a_lost_copy_replaced() {
-    let mut world = site(4, 6);
+    let mut world = start_site(4, 6);
     world.publish(KEY, MB);
     world.put(0, KEY);
     world.run(seconds(2));
@@ -136,7 +136,7 @@ fn popular_object_is_replicated_and_a_lost_copy_replaced() {
 
 #[test]
 fn a_node_that_drains_hands_over_its_sole_copies() {
-    let mut world = site(3, 7);
+    let mut world = start_site(3, 7);
     let keys: Vec<Key> = (0..20).map(key).collect();
     for key in &keys {
         world.publish(*key, MB);
@@ -146,9 +146,9 @@ fn a_node_that_drains_hands_over_its_sole_copies() {
     world.put(0, KEY);
     world.put(1, KEY);
     world.run(seconds(2));
-    world.feed(0, Input::Drain(true));
-    world.feed(0, Input::Offer(KEY));
-    keys.iter().for_each(|key| world.feed(0, Input::Offer(*key)));
+    world.handle_input(0, Input::Drain(true));
+    world.handle_input(0, Input::Offer(KEY));
+    keys.iter().for_each(|key| world.handle_input(0, Input::Offer(*key)));
     world.run_until(seconds(10), |world| world.data.handovers.len() == 21).expect("all answered");
     assert!(
         world.data.handovers.iter().all(|(_, key, to)| to.is_none() == (*key == KEY)),
@@ -168,7 +168,7 @@ fn a_node_that_drains_hands_over_its_sole_copies() {
 
 #[test]
 fn partitioned_site_keeps_serving_and_merges_again() {
-    let mut world = site(3, 8);
+    let mut world = start_site(3, 8);
     world.publish(KEY, MB);
     world.set_partition(2, 1);
     world.run_until(seconds(10), members_agree).expect("both halves know");
@@ -203,7 +203,7 @@ fn node_with_incompatible_version_is_refused_until_upgraded() {
 
 #[test]
 fn misbehaving_peer_is_banned_without_disrupting_the_site() {
-    let mut world = site(3, 10);
+    let mut world = start_site(3, 10);
     world.nodes[2].is_dishonest = true;
     for _ in 0..10 {
         world.inject(2, 0, vec![3, 5, 255, 255, 255, 255, 255]);
@@ -211,7 +211,7 @@ fn misbehaving_peer_is_banned_without_disrupting_the_site() {
     }
     let malformed = world.nodes[0].reported_faults.iter().filter(|(_, why)| *why == PeerFault::Malformed).count();
     assert_eq!(malformed, 4, "put aside after four");
-    assert!(world.nodes[0].cluster.as_ref().unwrap().reachable().eq([world.nodes[1].id]));
+    assert!(world.nodes[0].cluster.as_ref().unwrap().reachable_members().eq([world.nodes[1].id]));
     world.publish(KEY, MB);
     world.request(0, KEY);
     world.request(1, KEY);
@@ -223,7 +223,7 @@ fn misbehaving_peer_is_banned_without_disrupting_the_site() {
 
 #[test]
 fn request_flood_is_rate_limited() {
-    let mut world = site(2, 11);
+    let mut world = start_site(2, 11);
     world.nodes[1].is_dishonest = true;
     // Repeatedly send batches of 50 requests for the whole inventory.
     let ask = [7, 4, 0, 128, 1, 0].repeat(50);
@@ -291,7 +291,7 @@ fn node_that_dials_itself_reports_no_duplicate() {
 
 #[test]
 fn node_rejoins_after_its_wall_clock_went_back() {
-    let mut world = site(3, 13);
+    let mut world = start_site(3, 13);
     world.publish(KEY, MB);
     world.put(1, KEY);
     world.run(seconds(2));
@@ -306,14 +306,14 @@ fn node_rejoins_after_its_wall_clock_went_back() {
 
 #[test]
 fn clock_errors_of_a_day_do_not_disrupt_the_site() {
-    const DAY: i64 = 86_400_000;
-    let mut world = site(3, 24);
+    const DAY_MILLIS: i64 = 86_400_000;
+    let mut world = start_site(3, 24);
     world.publish(KEY, MB);
     world.put(1, KEY);
     let agree = |world: &World| members_agree(world) && inventories_agree(world) && holders_known(world, KEY);
     world.run_until(seconds(10), agree).expect("known");
     // The clock goes back a day, is corrected, goes forward a day, and is corrected again.
-    for jump in [-DAY, DAY, DAY, -DAY] {
+    for jump in [-DAY_MILLIS, DAY_MILLIS, DAY_MILLIS, -DAY_MILLIS] {
         world.crash(1);
         world.run(seconds(1));
         world.jump_wall_clock(1, jump);
@@ -323,7 +323,7 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
         assert!(world.nodes.iter().all(|node| node.duplicates == 0), "{jump}");
     }
     // A machine sees such a jump when it resumes from suspend.
-    world.jump_clock(2, DAY as u64 * 1000);
+    world.jump_clock(2, DAY_MILLIS as u64 * 1000);
     world.run_until(seconds(10), agree).expect("it jumped");
     world.request(0, KEY);
     world.request(2, KEY);
@@ -334,7 +334,7 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
 
 #[test]
 fn node_survives_a_short_freeze_and_rejoins_after_a_long_one() {
-    let mut world = site(3, 14);
+    let mut world = start_site(3, 14);
     world.freeze(1, 900_000);
     world.run(seconds(4));
     assert!(members_agree(&world));
@@ -350,7 +350,7 @@ fn node_survives_a_short_freeze_and_rejoins_after_a_long_one() {
 #[test]
 fn resumed_node_catches_up_before_downloading_from_upstream() {
     for seed in 0..10 {
-        let mut world = site(3, seed);
+        let mut world = start_site(3, seed);
         world.publish(KEY, MB);
         world.freeze(0, 4_000_000);
         // Wait long enough for the peers to declare the frozen node dead.
@@ -366,8 +366,8 @@ fn resumed_node_catches_up_before_downloading_from_upstream() {
 
 #[test]
 fn changed_address_reaches_the_other_nodes() {
-    let mut world = site(3, 15);
-    world.feed(1, Input::Addresses(vec!["10.9.9.9:3142".parse().unwrap()]));
+    let mut world = start_site(3, 15);
+    world.handle_input(1, Input::Addresses(vec!["10.9.9.9:3142".parse().unwrap()]));
     world.run(seconds(2));
     assert!(members_agree(&world));
     let status = world.nodes[0].cluster.as_ref().unwrap().status();
@@ -392,7 +392,7 @@ fn nodes_join_through_a_seed_without_mdns() {
 #[test]
 fn same_seed_reproduces_the_same_run() {
     let trace = |seed| {
-        let mut world = site(3, seed);
+        let mut world = start_site(3, seed);
         world.publish(KEY, MB);
         world.request(1, KEY);
         world.run(seconds(5));
@@ -408,7 +408,7 @@ fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
     (0..3).for_each(|node| world.start(node));
     world.announce_all();
     world.run_until(seconds(5), members_agree).expect("members");
-    world.feed(0, Input::BackOff { upstream: KEY, time: seconds(60) });
+    world.handle_input(0, Input::BackOff { upstream: KEY, time: seconds(60) });
     let left = |world: &World, node: usize| world.nodes[node].cluster.as_ref().unwrap().remaining_backoff(KEY);
     world.run(seconds(1));
     (0..3).for_each(|node| assert!(left(&world, node) > seconds(50), "node {node}"));
@@ -429,11 +429,13 @@ fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
 
 #[test]
 fn names_are_counted_for_the_whole_site() {
-    let mut world = site(3, 18);
+    let mut world = start_site(3, 18);
     for node in 0..3 {
-        (0..4).for_each(|_| world.feed(node, Input::RequestedName { name: "vlc.x86_64".into(), amount: REQUEST }));
+        (0..4).for_each(|_| {
+            world.handle_input(node, Input::RequestedName { name: "vlc.x86_64".into(), amount: REQUEST_WEIGHT })
+        });
     }
-    world.feed(0, Input::RequestedName { name: "mc.x86_64".into(), amount: REQUEST });
+    world.handle_input(0, Input::RequestedName { name: "mc.x86_64".into(), amount: REQUEST_WEIGHT });
     world.run(seconds(61));
     for node in 0..3 {
         let names = world.nodes[node].cluster.as_ref().unwrap().popular_names(5);
@@ -445,7 +447,7 @@ fn names_are_counted_for_the_whole_site() {
 #[test]
 fn purge_reaches_all_nodes_including_those_that_were_down() {
     for seed in 0..20 {
-        let mut world = site(4, 100 + seed);
+        let mut world = start_site(4, 100 + seed);
         world.publish(KEY, MB);
         (0..4).for_each(|node| world.put(node, KEY));
         world.run_until(seconds(5), |world| holders_known(world, KEY)).expect("known");

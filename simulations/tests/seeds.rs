@@ -8,7 +8,7 @@ use imirror_simulations::scenarios::{
 
 /// Runs `scenario` for each seed, with three to eight nodes, and asserts that every run passes.
 #[track_caller]
-fn all_well(scenario: Scenario, seeds: std::ops::Range<u64>) -> Vec<Outcome> {
+fn assert_no_violations(scenario: Scenario, seeds: std::ops::Range<u64>) -> Vec<Outcome> {
     let outcomes: Vec<Outcome> = seeds.map(|seed| scenario(3 + seed as usize % 6, seed)).collect();
     check(&outcomes);
     outcomes
@@ -35,17 +35,17 @@ fn at_most(outcome: &Outcome, figure: &str, bound: f64) {
 
 #[test]
 fn site_recovers_from_churn_with_seeds_0_to_59() {
-    all_well(churn, 0..60);
+    assert_no_violations(churn, 0..60);
 }
 
 #[test]
 fn site_recovers_from_churn_with_seeds_60_to_119() {
-    all_well(churn, 60..120);
+    assert_no_violations(churn, 60..120);
 }
 
 #[test]
 fn partitions_are_detected_and_healed_in_time() {
-    for outcome in all_well(split_and_heal, 0..50) {
+    for outcome in assert_no_violations(split_and_heal, 0..50) {
         at_most(&outcome, "split noticed s", 5.0);
         // The limit allows for a dial that failed just before the partition healed.
         at_most(&outcome, "first healing s", 15.0);
@@ -55,19 +55,19 @@ fn partitions_are_detected_and_healed_in_time() {
 
 #[test]
 fn rolling_upgrade_causes_no_needless_upstream_fetch() {
-    for outcome in all_well(rolling_upgrade, 0..50) {
+    for outcome in assert_no_violations(rolling_upgrade, 0..50) {
         at_most(&outcome, "needless upstream fetches per object", 0.0);
     }
 }
 
 #[test]
 fn site_tolerates_peers_that_send_wrong_data() {
-    all_well(dishonest_nodes, 0..50);
+    assert_no_violations(dishonest_nodes, 0..50);
 }
 
 #[test]
 fn slow_disk_delays_clients_only_briefly() {
-    for outcome in all_well(slow_disk, 0..50) {
+    for outcome in assert_no_violations(slow_disk, 0..50) {
         // The limit covers the wait for the disk or the switch to another peer, plus the transfer.
         at_most(&outcome, "slowest client s", 0.5);
     }
@@ -75,19 +75,19 @@ fn slow_disk_delays_clients_only_briefly() {
 
 #[test]
 fn site_stays_correct_during_a_drain() {
-    all_well(drain, 0..50);
+    assert_no_violations(drain, 0..50);
 }
 
 #[test]
 fn lost_copies_are_replaced_in_time() {
-    for outcome in all_well(loss_and_repair, 0..50) {
+    for outcome in assert_no_violations(loss_and_repair, 0..50) {
         at_most(&outcome, "copies made again s", 10.0);
     }
 }
 
 #[test]
 fn site_tolerates_clock_jumps() {
-    all_well(clock_jumps, 0..50);
+    assert_no_violations(clock_jumps, 0..50);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn ten_nodes_converge_quickly_with_little_gossip() {
         at_most(&outcome, "stored object known to all s", 2.0);
         at_most(&outcome, "idle gossip B/s/node", 850.0);
     }
-    for outcome in all_well(cold_start_with_one_seed, 0..20) {
+    for outcome in assert_no_violations(cold_start_with_one_seed, 0..20) {
         at_most(&outcome, "membership s", 5.0);
     }
 }

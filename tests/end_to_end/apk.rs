@@ -11,7 +11,7 @@ use imirror_tests::http::{Connection, Response};
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
-pub(super) const INDEX: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
+pub(super) const INDEX_PATH: &str = "/v3.20/main/x86_64/APKINDEX.tar.gz";
 
 /// The state of apk's local copy of a file.
 #[derive(Clone, Copy)]
@@ -62,7 +62,7 @@ impl<'a> Apk<'a> {
 
     /// Emulates `apk update && apk fetch hello`. Returns the version listed in the index and the downloaded package.
     fn update_and_fetch(&mut self) -> (String, Vec<u8>) {
-        let index = self.get(INDEX, CachedCopy::Refresh);
+        let index = self.get(INDEX_PATH, CachedCopy::Refresh);
         assert_eq!(index.status, 200);
         let (version, size) = read_index(&index.body);
         let package = self.get(&package_path(&version), CachedCopy::Nothing);
@@ -95,7 +95,7 @@ pub(super) fn publish(origin: &Origin, version: &str, seed: u64, date: &str) -> 
     let entry = format!("P:hello\nV:{version}\nA:x86_64\nS:{}\nI:1000000\nT:test\n\n", package.len());
     let index = dir(&[("DESCRIPTION", b"main\n".to_vec()), ("APKINDEX", entry.into())]);
     origin.put(&package_path(version), Page::new(package.clone()));
-    origin.put(INDEX, Page::new(index).modified(date));
+    origin.put(INDEX_PATH, Page::new(index).modified(date));
     package
 }
 
@@ -120,7 +120,7 @@ fn four_clients_cause_one_package_download() {
         assert!(version == "1.0-r0" && got == package, "as a proxy: {as_proxy}");
     }
     assert_eq!(origin.sent(".apk"), package.len());
-    let asked = origin.requests(INDEX);
+    let asked = origin.requests(INDEX_PATH);
     assert!(asked.len() == 4 && asked[1..].iter().all(|seen| seen.sent == 0), "each update asks, one gets content");
 }
 
@@ -132,13 +132,13 @@ fn update_is_seen_at_once_and_unchanged_index_is_not_downloaded() {
     let node = Node::start(&[origin.address()], "");
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
-        let index = apk.get(INDEX, CachedCopy::Refresh);
+        let index = apk.get(INDEX_PATH, CachedCopy::Refresh);
         assert_eq!(index.header("last-modified"), Some(first), "it becomes the date of the file");
-        assert_eq!(apk.get(INDEX, CachedCopy::Since(first)).status, 304);
+        assert_eq!(apk.get(INDEX_PATH, CachedCopy::Since(first)).status, 304);
     }
     let newer = publish(&origin, "1.1-r0", 2, second);
     let mut apk = Apk::new(&node, &origin, true);
-    let index = apk.get(INDEX, CachedCopy::Since(first));
+    let index = apk.get(INDEX_PATH, CachedCopy::Since(first));
     assert_eq!((index.status, index.header("last-modified")), (200, Some(second)));
     assert_eq!(read_index(&index.body).0, "1.1-r0");
     assert!(apk.update_and_fetch() == ("1.1-r0".into(), newer));
@@ -150,15 +150,15 @@ fn a_client_that_fetched_an_older_index_late_gets_the_newer_one() {
     publish(&origin, "1.0-r0", 1, "Mon, 02 Jan 2023 03:04:05 GMT");
     let node = Node::start(&[origin.address()], "");
     let mut apk = Apk::new(&node, &origin, true);
-    apk.get(INDEX, CachedCopy::Nothing);
+    apk.get(INDEX_PATH, CachedCopy::Nothing);
     // Upstream has a newer index but is down. The client gets the older index on Wednesday and records that date.
     publish(&origin, "1.1-r0", 2, "Tue, 03 Jan 2023 03:04:05 GMT");
     origin.set_down(true);
-    assert_eq!(read_index(&apk.get(INDEX, CachedCopy::Nothing).body).0, "1.0-r0");
+    assert_eq!(read_index(&apk.get(INDEX_PATH, CachedCopy::Nothing).body).0, "1.0-r0");
     origin.set_down(false);
     let fetched = CachedCopy::Since("Wed, 04 Jan 2023 03:04:05 GMT");
     node.wait_for(|| {
-        let index = Apk::new(&node, &origin, true).get(INDEX, fetched);
+        let index = Apk::new(&node, &origin, true).get(INDEX_PATH, fetched);
         index.status == 200 && read_index(&index.body).0 == "1.1-r0"
     });
 }

@@ -19,7 +19,7 @@ fn node(last: u8, origin: &Origin) -> Node {
     Node::start_at(SocketAddr::from(([127, 0, 0, last], free_port().port())), &[origin.address()], "")
 }
 
-fn requests(node: &Node) -> u64 {
+fn request_count(node: &Node) -> u64 {
     node.status()["traffic"]["requests"].as_u64().unwrap()
 }
 
@@ -45,7 +45,7 @@ impl Client<'_> {
     }
 
     /// Downloads the package and asserts that the origin sent `packages` more copies of it.
-    fn costs(&self, packages: usize, why: &str) {
+    fn assert_downloads(&self, packages: usize, why: &str) {
         let all = self.origin.sent(self.suffix) + packages * self.package.len();
         let output = self.machine.sh(self.download);
         assert!(output.contains(&sha256(&self.package)), "{why}: {output}");
@@ -71,38 +71,38 @@ impl Client<'_> {
         self.configure(&apply);
         assert_eq!(self.machine.configuration(), applied, "a second --apply changes nothing");
 
-        self.costs(1, "it has to come from somewhere");
-        let asked = requests(&first);
+        self.assert_downloads(1, "it has to come from somewhere");
+        let asked = request_count(&first);
         assert!(asked >= 2 && to_clients(&second) < self.package.len() as u64, "{asked}");
-        self.costs(0, "the node has it");
-        assert!(requests(&first) > asked);
+        self.assert_downloads(0, "the node has it");
+        assert!(request_count(&first) > asked);
 
         first.stop();
-        self.costs(1, "the second node has to get it");
-        let asked = requests(&second);
+        self.assert_downloads(1, "the second node has to get it");
+        let asked = request_count(&second);
         assert!(asked >= 2, "{asked}");
         second.stop();
-        self.costs(1, "without any node");
+        self.assert_downloads(1, "without any node");
         let cut_off = Node::start_at(first.address().parse().unwrap(), &[], "");
-        self.costs(1, "the node has no way to the repository, this machine has");
+        self.assert_downloads(1, "the node has no way to the repository, this machine has");
         drop(cut_off);
         second.run();
-        self.costs(0, "a node is back");
+        self.assert_downloads(0, "a node is back");
         self.origin.set_down(true);
-        self.costs(0, "nobody has a way to the repository, and the node has the package");
+        self.assert_downloads(0, "nobody has a way to the repository, and the node has the package");
         self.origin.set_down(false);
         first.run();
-        self.costs(0, "both are back");
-        assert!(requests(&first) >= 2);
+        self.assert_downloads(0, "both are back");
+        assert!(request_count(&first) >= 2);
 
         self.configure(&["--undo"]);
         assert_eq!(self.machine.configuration(), before, "to the byte");
-        self.costs(1, "by itself again");
+        self.assert_downloads(1, "by itself again");
     }
 }
 
 /// Runs the test against a repository created by `make`. `BASE` in `files` is replaced with the repository URL.
-fn with_a_repository(family: &str, make: fn(&Path) -> PathBuf, suffix: &str, files: &[(&str, &str)], download: &str) {
+fn start_repository(family: &str, make: fn(&Path) -> PathBuf, suffix: &str, files: &[(&str, &str)], download: &str) {
     let tree = TempDir::new().unwrap();
     let package = std::fs::read(make(tree.path())).unwrap();
     let origin = Origin::start();
@@ -115,25 +115,25 @@ fn with_a_repository(family: &str, make: fn(&Path) -> PathBuf, suffix: &str, fil
 #[test]
 fn configured_dnf_uses_the_node() {
     let files = [("/etc/yum.repos.d/lab.repo", "[lab]\nname=lab\nbaseurl=BASE\ngpgcheck=0")];
-    with_a_repository("dnf", rpm_repository, ".rpm", &files, crate::setup::DNF);
+    start_repository("dnf", rpm_repository, ".rpm", &files, crate::setup::DNF);
 }
 
 #[test]
 fn configured_zypper_uses_the_node() {
     let repo = "[lab]\nname=lab\nenabled=1\nautorefresh=0\nbaseurl=BASE\ngpgcheck=0\n";
-    with_a_repository("zypper", rpm_repository, ".rpm", &[("/etc/zypp/repos.d/lab.repo", repo)], ZYPPER);
+    start_repository("zypper", rpm_repository, ".rpm", &[("/etc/zypp/repos.d/lab.repo", repo)], ZYPPER);
 }
 
 #[test]
 fn configured_pacman_uses_the_node() {
     let settings = "[options]\nArchitecture = auto\nSigLevel = Never\n\n[lab]\nServer = BASE\n";
-    with_a_repository("pacman", pacman_repository, ".pkg.tar.gz", &[("/etc/pacman.conf", settings)], PACMAN);
+    start_repository("pacman", pacman_repository, ".pkg.tar.gz", &[("/etc/pacman.conf", settings)], PACMAN);
 }
 
 #[test]
 fn configured_apt_uses_the_node() {
     let files = [APT_SETTINGS, ("/etc/apt/sources.list", "deb [trusted=yes arch=amd64] BASE stable main\n")];
-    with_a_repository("apt", deb_repository, ".deb", &files, APT);
+    start_repository("apt", deb_repository, ".deb", &files, APT);
 }
 
 #[test]

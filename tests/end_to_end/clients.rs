@@ -10,14 +10,14 @@ use imirror_tests::tls::Authority;
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-pub(super) fn run(command: &mut Command) -> String {
+pub(super) fn run_command(command: &mut Command) -> String {
     let output = command.env_remove("http_proxy").env("LC_ALL", "C").output().unwrap();
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{command:?}\n{text}");
     text
 }
 
-pub(super) fn find(dir: &Path, suffix: &str) -> Vec<PathBuf> {
+pub(super) fn find_files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
@@ -68,14 +68,14 @@ pub(super) fn deb_repository(root: &Path) -> PathBuf {
     std::fs::write(build.join("DEBIAN/control"), control).unwrap();
     std::fs::write(build.join("usr/share/hello/data"), content(1, 3_000_000)).unwrap();
     let package = root.join("repo/pool/imirror-hello_1.0_all.deb");
-    run(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
+    run_command(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
     let lists = "mkdir -p dists/stable/main/binary-amd64 && \
         apt-ftparchive packages pool > dists/stable/main/binary-amd64/Packages && \
         gzip -k dists/stable/main/binary-amd64/Packages && \
         apt-ftparchive -o APT::FTPArchive::Release::Suite=stable -o APT::FTPArchive::Release::Components=main \
           -o APT::FTPArchive::Release::Architectures=amd64 -o APT::FTPArchive::Release::Acquire-By-Hash=no \
           release dists/stable > Release.new && mv Release.new dists/stable/Release";
-    run(Command::new("sh").args(["-c", lists]).current_dir(root.join("repo")));
+    run_command(Command::new("sh").args(["-c", lists]).current_dir(root.join("repo")));
     package
 }
 
@@ -86,19 +86,25 @@ pub(super) fn apt_get(base: &str, proxy: &str, dir: &Path) -> Vec<u8> {
 }
 
 pub(super) fn apt_update(base: &str, proxy: &str, dir: &Path) {
-    run(apt_command(&format!("deb [trusted=yes arch=amd64] {base} stable main\n"), proxy, dir).arg("update"));
+    run_command(apt_command(&format!("deb [trusted=yes arch=amd64] {base} stable main\n"), proxy, dir).arg("update"));
 }
 
 /// Downloads the test package. The package index must have been updated first.
 pub(super) fn apt_download(proxy: &str, dir: &Path) -> Vec<u8> {
-    run(apt(proxy, dir).args(["download", "imirror-hello"]));
-    std::fs::read(find(dir, "imirror-hello_1.0_all.deb").pop().expect("a package")).unwrap()
+    run_command(apt_through_proxy(proxy, dir).args(["download", "imirror-hello"]));
+    std::fs::read(find_files(dir, "imirror-hello_1.0_all.deb").pop().expect("a package")).unwrap()
 }
 
 /// Downloads `package` and its dependencies and returns the file names. The package index must have been updated first.
 pub(super) fn apt_install(proxy: &str, dir: &Path, package: &str) -> Vec<String> {
-    run(apt(proxy, dir).args(["--yes", "--allow-unauthenticated", "--download-only", "install", package]));
-    let files = find(&dir.join("cache/archives"), ".deb").into_iter();
+    run_command(apt_through_proxy(proxy, dir).args([
+        "--yes",
+        "--allow-unauthenticated",
+        "--download-only",
+        "install",
+        package,
+    ]));
+    let files = find_files(&dir.join("cache/archives"), ".deb").into_iter();
     files.map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect()
 }
 
@@ -109,10 +115,10 @@ pub(super) fn apt_command(sources: &str, proxy: &str, dir: &Path) -> Command {
     }
     std::fs::write(dir.join("status"), "").unwrap();
     std::fs::write(dir.join("sources.list"), sources).unwrap();
-    apt(proxy, dir)
+    apt_through_proxy(proxy, dir)
 }
 
-fn apt(proxy: &str, dir: &Path) -> Command {
+fn apt_through_proxy(proxy: &str, dir: &Path) -> Command {
     let set = |key: &str, value: &str| ["-o".to_owned(), format!("{key}={value}")];
     let path = |part: &str| dir.join(part).display().to_string();
     let options = [
@@ -169,14 +175,16 @@ pub(super) fn rpm_repository(root: &Path) -> PathBuf {
     std::fs::create_dir_all(root.join("SOURCES")).unwrap();
     std::fs::write(root.join("hello.spec"), spec).unwrap();
     std::fs::write(root.join("SOURCES/data"), content(2, 2_000_000)).unwrap();
-    run(Command::new("rpmbuild")
-        .args(["-bb", "--quiet", "--define"])
-        .arg(format!("_topdir {}", root.display()))
-        .arg(root.join("hello.spec")));
-    let built = find(&root.join("RPMS"), ".rpm").pop().expect("a package");
+    run_command(
+        Command::new("rpmbuild")
+            .args(["-bb", "--quiet", "--define"])
+            .arg(format!("_topdir {}", root.display()))
+            .arg(root.join("hello.spec")),
+    );
+    let built = find_files(&root.join("RPMS"), ".rpm").pop().expect("a package");
     let package = root.join("repo/Packages").join(built.file_name().unwrap());
     std::fs::rename(built, &package).unwrap();
-    run(Command::new("createrepo_c").arg("-q").arg(root.join("repo")));
+    run_command(Command::new("createrepo_c").arg("-q").arg(root.join("repo")));
     package
 }
 
@@ -207,7 +215,7 @@ pub(super) fn dnf_command(lines: &str, dir: &Path) -> Command {
 
 /// Returns the package that dnf has downloaded into `dir`.
 pub(super) fn dnf_has(dir: &Path) -> Vec<u8> {
-    std::fs::read(find(dir, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
+    std::fs::read(find_files(dir, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
 }
 
 #[test]
@@ -222,7 +230,7 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
             false => format!("http://{}/{}", node.address(), origin.address()),
         };
         let proxy = if as_proxy { format!("proxy=http://{}\n", node.address()) } else { String::new() };
-        run(&mut dnf_install(&format!("baseurl={base}\n{proxy}"), dir));
+        run_command(&mut dnf_install(&format!("baseurl={base}\n{proxy}"), dir));
         dnf_has(dir)
     });
 }
@@ -257,7 +265,7 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
         zypper(&["addrepo", "--no-gpgcheck", &base, "a"]);
         zypper(&["refresh"]);
         zypper(&["install", "--download-only", "imirror-hello"]);
-        std::fs::read(find(dir, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
+        std::fs::read(find_files(dir, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
     });
 }
 
@@ -274,7 +282,9 @@ pub(super) fn pacman_repository(root: &Path) -> PathBuf {
     let info = "pkgname = imirror-hello\npkgver = 1.0-1\npkgdesc = test\narch = any\nsize = 2000000\n";
     std::fs::write(root.join("pkg/.PKGINFO"), info).unwrap();
     let package = repo.join(PACMAN_PACKAGE);
-    run(Command::new("bsdtar").arg("-czf").arg(&package).args([".PKGINFO", "usr"]).current_dir(root.join("pkg")));
+    run_command(
+        Command::new("bsdtar").arg("-czf").arg(&package).args([".PKGINFO", "usr"]).current_dir(root.join("pkg")),
+    );
     let bytes = std::fs::read(&package).unwrap();
     let desc = format!(
         "%FILENAME%\n{PACMAN_PACKAGE}\n\n%NAME%\nimirror-hello\n\n%VERSION%\n1.0-1\n\n%CSIZE%\n{}\n\n%ISIZE%\n2000000\n\n%SHA256SUM%\n{}\n\n%ARCH%\nany\n\n",
@@ -282,11 +292,13 @@ pub(super) fn pacman_repository(root: &Path) -> PathBuf {
         sha256(&bytes)
     );
     std::fs::write(root.join("db/imirror-hello-1.0-1/desc"), desc).unwrap();
-    run(Command::new("bsdtar")
-        .arg("-czf")
-        .arg(repo.join("lab.db"))
-        .arg("imirror-hello-1.0-1")
-        .current_dir(root.join("db")));
+    run_command(
+        Command::new("bsdtar")
+            .arg("-czf")
+            .arg(repo.join("lab.db"))
+            .arg("imirror-hello-1.0-1")
+            .current_dir(root.join("db")),
+    );
     package
 }
 
@@ -320,6 +332,6 @@ fn pacman_downloads_through_proxy_and_mirror_urls() {
         };
         let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "{text}");
-        std::fs::read(find(&dir.join("cache"), PACMAN_PACKAGE).pop().expect("a package")).unwrap()
+        std::fs::read(find_files(&dir.join("cache"), PACMAN_PACKAGE).pop().expect("a package")).unwrap()
     });
 }

@@ -6,40 +6,45 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
 
-use super::corrupt_metadata::{damage, is_healthy};
-use super::site::{alive, member};
+use super::corrupt_metadata::{corrupt_pages, is_healthy};
+use super::site::{live_node_count, start_member};
 
-const SIZE: usize = 300_000;
+const FILE_BYTES: usize = 300_000;
 
 #[test]
 fn site_keeps_serving_through_faults_and_recovers() {
     let origin = Origin::start();
     let addresses = [free_port(), free_port(), free_port()];
-    let node = |place: usize| member(place, &addresses, &[origin.address()], "");
+    let node = |place: usize| start_member(place, &addresses, &[origin.address()], "");
     let disk = Namespace::new();
     let mut unmounted = node(0);
     disk.mount_memory(&unmounted.dir().join("cache"), "size=64m");
     unmounted = unmounted.inside(disk);
     let mut site = [unmounted, node(1), node(2).with_variable("http_proxy", "socks5://proxy.example.org")];
     site.iter_mut().for_each(Node::run);
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == 3));
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
 
     let name = |i: u64| format!("/p{i}_1.deb");
     let check = |site: &[Node], packages: std::ops::Range<u64>| {
         for (i, node) in packages.flat_map(|i| site.iter().map(move |node| (i, node))) {
             let response = node.get(&origin.url(&name(i)));
-            assert!(response.complete && response.body == content(i, SIZE), "{i}: {} {}", response.status, node.log());
+            assert!(
+                response.complete && response.body == content(i, FILE_BYTES),
+                "{i}: {} {}",
+                response.status,
+                node.log()
+            );
         }
     };
     let publish =
-        |packages: std::ops::Range<u64>| packages.for_each(|i| origin.put(&name(i), Page::new(content(i, SIZE))));
+        |packages: std::ops::Range<u64>| packages.for_each(|i| origin.put(&name(i), Page::new(content(i, FILE_BYTES))));
     publish(0..12);
     check(&site, 0..12);
     site[1].wait_for_objects(12);
 
     site[0].namespace().shell("umount -l \"$1\"", &site[0].dir().join("cache"));
     site[1].stop();
-    damage(&site[1].dir().join("cache/index.redb"), 7, 3);
+    corrupt_pages(&site[1].dir().join("cache/index.redb"), 7, 3);
     site[1].run();
     site[2].kill();
     publish(12..16);
@@ -50,8 +55,8 @@ fn site_keeps_serving_through_faults_and_recovers() {
 
     site[0].namespace().mount_memory(&site[0].dir().join("cache"), "size=64m");
     check(&site, 0..16);
-    site.iter().for_each(|node| node.wait_for(|| is_healthy(node) && alive(node) == 3));
+    site.iter().for_each(|node| node.wait_for(|| is_healthy(node) && live_node_count(node) == 3));
     publish(16..20);
     check(&site, 16..20);
-    (16..20).for_each(|i| assert_eq!(origin.sent(&name(i)), SIZE, "{i}: once for the whole site, as before"));
+    (16..20).for_each(|i| assert_eq!(origin.sent(&name(i)), FILE_BYTES, "{i}: once for the whole site, as before"));
 }

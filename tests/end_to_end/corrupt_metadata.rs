@@ -9,21 +9,22 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
 
-use super::repositories::{pool, publish, update};
+use super::repositories::{fetch_metadata, pool_path, publish};
 
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
 
 /// Overwrites the start of some pages that contain package names. `seed` selects the pages.
-pub(crate) fn damage(path: &Path, seed: u64, pages: usize) {
+pub(crate) fn corrupt_pages(path: &Path, seed: u64, pages: usize) {
     let bytes = std::fs::read(path).unwrap();
     let names = |page: &[u8]| page.windows(6).any(|text| text == b"_1.deb");
-    let used: Vec<usize> = (0..bytes.len() / PAGE).filter(|i| names(&bytes[i * PAGE..][..PAGE])).collect();
+    let used: Vec<usize> =
+        (0..bytes.len() / PAGE_BYTES).filter(|i| names(&bytes[i * PAGE_BYTES..][..PAGE_BYTES])).collect();
     let file = File::options().write(true).open(path).unwrap();
     for random in content(seed, 4 * pages).chunks(4) {
         let [page, len] =
             [&random[..2], &random[2..]].map(|two| usize::from(u16::from_le_bytes(two.try_into().unwrap())));
-        let junk = content(seed + 1, len % PAGE + 1);
-        file.write_all_at(&junk, (used[page % used.len()] * PAGE) as u64).unwrap();
+        let junk = content(seed + 1, len % PAGE_BYTES + 1);
+        file.write_all_at(&junk, (used[page % used.len()] * PAGE_BYTES) as u64).unwrap();
     }
 }
 
@@ -45,7 +46,7 @@ fn damaged_index_pages_lose_no_cached_object() {
     (0..stored).for_each(|i| check(&node, i));
     for seed in 0..16 {
         node.stop();
-        damage(&node.dir().join("cache/index.redb"), seed, 1 + seed as usize % 3);
+        corrupt_pages(&node.dir().join("cache/index.redb"), seed, 1 + seed as usize % 3);
         node.run();
         // A new object must be stored immediately, regardless of the damage to the index.
         origin.put(&name(stored), Page::new(content(stored, 3000)));
@@ -70,15 +71,15 @@ fn package_index_damaged_while_in_use_is_read_again() {
     let (origin, body) = (Origin::start(), content(1, 10_000));
     publish(&origin, 1, &[("a", &body), ("b", &body)]);
     let node = Node::start(&[origin.address()], "");
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     node.wait_for(|| packages_known(&node) == 2);
     // Accessing a page beyond the end of a mapped file raises the same signal as a disk read error.
     let files = std::fs::read_dir(node.dir().join("cache/catalogue")).unwrap().map(|file| file.unwrap().path());
     let list = files.into_iter().find(|path| path.extension().is_some_and(|it| it == "list")).unwrap();
     File::options().write(true).open(&list).unwrap().set_len(0).unwrap();
-    let get = |name: &str| node.get(&origin.url(&pool(name)));
+    let get = |name: &str| node.get(&origin.url(&pool_path(name)));
     assert!(get("a").body == body && get("b").body == body);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     node.wait_for(|| list.metadata().is_ok_and(|list| list.len() > 0));
     assert_eq!((packages_known(&node), node.log().matches("is damaged").count()), (2.into(), 1));
 }
@@ -98,8 +99,8 @@ fn unreadable_sectors_do_not_stop_the_node() {
     shell("mkdir cache\ntruncate -s 64M disk\nmkfs.ext4 -q -O ^has_journal disk\nmount -o loop disk cache");
     let mut node = node.inside(namespace);
     node.run();
-    let get = |node: &Node, name: &str| node.get(&origin.url(&pool(name)));
-    update(&node, &origin);
+    let get = |node: &Node, name: &str| node.get(&origin.url(&pool_path(name)));
+    fetch_metadata(&node, &origin);
     node.wait_for(|| packages_known(&node) == 2);
     assert!(get(&node, "a").body == body);
     node.wait_for_objects(3);
@@ -126,6 +127,6 @@ fn unreadable_sectors_do_not_stop_the_node() {
         assert_eq!(node.log().matches(damaged).count(), 1, "{damaged}: {}", node.log());
     }
     assert!(get(&node, "a").body == body && get(&node, "b").body == body);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     node.wait_for(|| packages_known(&node) == 2 && is_healthy(&node));
 }

@@ -13,15 +13,15 @@ use http::{HeaderMap, StatusCode};
 use imirror::cluster::discovery::DiscoveryOptions;
 use imirror::cluster::identity::Identity;
 use imirror::cluster::links::PeerStream;
-use imirror::cluster::site::{Host, Load, Profile, PurgeOrder, Site};
-use imirror::config::{self, CacheSize, Freshness, OtherContent, Window};
+use imirror::cluster::site::{Load, NodeProfile, PurgeOrder, Site, SiteHost};
+use imirror::config::{self, CacheSize, Freshness, FreshnessWindow, OtherContent};
 use imirror::content::{KeyHash, Url};
 use imirror::family::Class;
 use imirror::fetch::{self, Fetcher, Services};
 use imirror::os::clock::Clock;
 use imirror::repository::KnownRepositories;
-use imirror::server::peer::{Limits, PeerService};
-use imirror::store::{Head, ObjectPlan, Options, Store};
+use imirror::server::peer::{PeerService, TransferLimits};
+use imirror::store::{Head, ObjectPlan, Store, StoreOptions};
 use imirror::telemetry::Telemetry;
 use imirror::upstream::{ListenAddress, Upstreams};
 use imirror_protocol::NodeId;
@@ -44,11 +44,12 @@ impl CorruptPeer {
         runtime.block_on(async {
             let identity = Identity::load(dir.path(), &Token::parse(token).unwrap()).unwrap();
             let clock = Clock::system();
-            let profile = Profile { name: "liar".into(), listen, copies_max: 1 };
+            let profile = NodeProfile { name: "liar".into(), listen, copies_max: 1 };
             let site = Site::open(&identity, profile, &clock);
             let cache = dir.path().join("cache");
             let size = CacheSize::Bytes(1 << 30);
-            let options = Options { dir: cache, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
+            let options =
+                StoreOptions { dir: cache, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
             let store = Store::open(options).unwrap();
             let url = Url::parse(url).unwrap();
             let key = url.key_hash();
@@ -56,14 +57,17 @@ impl CorruptPeer {
             let upstream = config::Upstream { proxy: None, no_proxy: Vec::new(), allow: Vec::new(), rate_limit: None };
             let upstreams = Upstreams::new(&upstream, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
             let telemetry = Telemetry::new(None);
-            let freshness =
-                Freshness { metadata: Window::Revalidate, package: Window::Revalidate, other: OtherContent::Pass };
+            let freshness = Freshness {
+                metadata: FreshnessWindow::Revalidate,
+                package: FreshnessWindow::Revalidate,
+                other: OtherContent::Pass,
+            };
             let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
             let generations = Arc::default();
-            let options = fetch::Options { name: "liar".into(), freshness, repos, generations, copy_rate: None };
+            let options = fetch::FetchOptions { name: "liar".into(), freshness, repos, generations, copy_rate: None };
             let services = Services::new(options, store, upstreams, site.clone(), telemetry.clone(), clock.clone());
             let fetcher = Fetcher::new(services.unwrap());
-            let service = PeerService::new(fetcher, telemetry, clock, Limits::default());
+            let service = PeerService::new(fetcher, telemetry, clock, TransferLimits::default());
             let wanted = DiscoveryOptions {
                 seeds: vec![seed.to_owned()],
                 remembered_file: dir.path().join("peers"),
@@ -80,10 +84,10 @@ fn put(store: &Store, url: Url, content: &[u8]) {
     let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
     let (key, total) = (url.key_hash(), Some(content.len() as u64));
     let plan = ObjectPlan { url, key, class: Class::Package, head, total, digest: None, confirmed_at: None };
-    let growing = store.begin(plan).unwrap();
-    growing.write_at(0, content).unwrap();
-    growing.seal(content.len() as u64).unwrap();
-    growing.publish().unwrap();
+    let partial = store.begin_object(plan).unwrap();
+    partial.write_at(0, content).unwrap();
+    partial.seal(content.len() as u64).unwrap();
+    partial.publish().unwrap();
 }
 
 struct CorruptingHost {
@@ -91,17 +95,17 @@ struct CorruptingHost {
     at: usize,
 }
 
-impl Host for CorruptingHost {
+impl SiteHost for CorruptingHost {
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()> {
         let (service, left) = (self.service.clone(), Some(self.at));
         Box::pin(async move {
             let mut lying = CorruptingStream { stream, left };
             service.serve(peer, &mut lying).await;
-            lying.stream.sent().await;
+            lying.stream.wait_until_sent().await;
         })
     }
 
-    fn copy(&self, _: KeyHash, _: NodeId) -> BoxFuture<'static, bool> {
+    fn copy_from_peer(&self, _: KeyHash, _: NodeId) -> BoxFuture<'static, bool> {
         Box::pin(async { false })
     }
 

@@ -5,10 +5,10 @@ use imirror_tests::http::request;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-const DEB: &str = "/pool/main/a/a_1.0_amd64.deb";
-const RELEASE: &str = "/dists/stable/InRelease";
+const DEB_PATH: &str = "/pool/main/a/a_1.0_amd64.deb";
+const RELEASE_PATH: &str = "/dists/stable/InRelease";
 
-fn pair() -> (Origin, Node) {
+fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     (origin, node)
@@ -16,7 +16,7 @@ fn pair() -> (Origin, Node) {
 
 #[test]
 fn other_content_passes_through_unchanged_and_uncached() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     origin.put("/form", Page::new(b"x".to_vec()));
     let mut page = Page::new(b"page".to_vec());
     page.headers = vec!["X-Anything: 1".into(), "Set-Cookie: a=b".into()];
@@ -44,25 +44,25 @@ fn other_content_passes_through_unchanged_and_uncached() {
 
 #[test]
 fn unreachable_upstream_serves_the_cached_copy_with_its_age() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 100_000);
-    origin.put(DEB, Page::new(body.clone()));
-    assert_eq!(node.get(&origin.url(DEB)).body, body);
+    origin.put(DEB_PATH, Page::new(body.clone()));
+    assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
     origin.set_down(true);
     for _ in 0..3 {
-        let response = node.get(&origin.url(DEB));
+        let response = node.get(&origin.url(DEB_PATH));
         assert_eq!((response.status, &response.body), (200, &body));
         assert!(response.header("age").is_some());
         assert!(response.header("cache-status").unwrap().starts_with("lab1; hit"), "{response:?}");
     }
     origin.set_down(false);
-    origin.put(DEB, Page::new(body.clone()).with_misbehaviour(Misbehaviour::Status(503)));
-    assert_eq!(node.get(&origin.url(DEB)).status, 200);
+    origin.put(DEB_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::Status(503)));
+    assert_eq!(node.get(&origin.url(DEB_PATH)).status, 200);
 }
 
 #[test]
 fn slow_upstream_serves_the_older_cached_copy() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let (old, new) = (content(1, 20_000), content(2, 20_000));
     for path in ["/slow/dists/stable/InRelease", "/slow/extra.db"] {
         let url = origin.url(path);
@@ -72,8 +72,8 @@ fn slow_upstream_serves_the_older_cached_copy() {
         origin.put(path, newer.clone().with_misbehaviour(Misbehaviour::NoResponse));
         assert_eq!(node.get(&url).body, old, "{path}");
         // One slow response must not affect other files on the same host.
-        origin.put(DEB, Page::new(new.clone()));
-        assert_eq!(node.get(&origin.url(DEB)).body, new);
+        origin.put(DEB_PATH, Page::new(new.clone()));
+        assert_eq!(node.get(&origin.url(DEB_PATH)).body, new);
         let asked = origin.requests(path).len();
         origin.release();
         // The next client gets the result of the upstream request that was already in progress.
@@ -87,11 +87,11 @@ fn slow_upstream_serves_the_older_cached_copy() {
 fn miss_with_unreachable_upstream_gets_a_clear_error() {
     let nobody = free_port().to_string();
     let node = Node::start(&[&nobody], "");
-    let response = node.get(&format!("http://{nobody}{DEB}"));
+    let response = node.get(&format!("http://{nobody}{DEB_PATH}"));
     let text = String::from_utf8(response.body).unwrap();
     assert_eq!(response.status, 502, "{text}");
     assert!(text.starts_with("Connection refused") && text.contains(&nobody), "{text}");
-    let unknown = node.get(&format!("http://nowhere.invalid{DEB}"));
+    let unknown = node.get(&format!("http://nowhere.invalid{DEB_PATH}"));
     let text = String::from_utf8(unknown.body).unwrap();
     assert_eq!(unknown.status, 504, "{text}");
     assert!(text.starts_with("Name not resolved") && text.contains("nowhere.invalid"), "{text}");
@@ -100,34 +100,34 @@ fn miss_with_unreachable_upstream_gets_a_clear_error() {
 
 #[test]
 fn a_newer_version_replaces_the_old_one_only_when_it_is_whole() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let (old, new) = (content(1, 300_000), content(2, 400_000));
-    origin.put(RELEASE, Page::new(old.clone()));
-    assert_eq!(node.get(&origin.url(RELEASE)).body, old);
+    origin.put(RELEASE_PATH, Page::new(old.clone()));
+    assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
     let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
-    origin.put(RELEASE, newer.clone().with_misbehaviour(Misbehaviour::TooShort));
-    let broken = node.get(&origin.url(RELEASE));
+    origin.put(RELEASE_PATH, newer.clone().with_misbehaviour(Misbehaviour::TooShort));
+    let broken = node.get(&origin.url(RELEASE_PATH));
     assert!(!broken.complete, "{} of {:?}", broken.body.len(), broken.header("content-length"));
-    origin.put(RELEASE, Page::new(old.clone()).with_misbehaviour(Misbehaviour::Status(503)));
-    let kept = node.get(&origin.url(RELEASE));
+    origin.put(RELEASE_PATH, Page::new(old.clone()).with_misbehaviour(Misbehaviour::Status(503)));
+    let kept = node.get(&origin.url(RELEASE_PATH));
     assert_eq!((kept.status, &kept.body), (200, &old));
-    origin.put(RELEASE, newer);
-    let replaced = node.get(&origin.url(RELEASE));
+    origin.put(RELEASE_PATH, newer);
+    let replaced = node.get(&origin.url(RELEASE_PATH));
     assert_eq!((&replaced.body, replaced.complete), (&new, true));
 }
 
 #[test]
 fn same_or_newer_cached_version_is_not_downloaded_again() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 200_000);
-    origin.put(DEB, Page::new(body.clone()));
+    origin.put(DEB_PATH, Page::new(body.clone()));
     for _ in 0..3 {
-        assert_eq!(node.get(&origin.url(DEB)).body, body);
+        assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
     }
-    assert_eq!((origin.sent(DEB), origin.requests(DEB).len()), (body.len(), 3));
+    assert_eq!((origin.sent(DEB_PATH), origin.requests(DEB_PATH).len()), (body.len(), 3));
     // If a lagging mirror has an older version, the node keeps the cached one.
-    origin.put(DEB, Page::new(content(2, 200_000)).modified("Sun, 01 Jan 2023 03:04:05 GMT"));
-    assert_eq!(node.get(&origin.url(DEB)).body, body);
+    origin.put(DEB_PATH, Page::new(content(2, 200_000)).modified("Sun, 01 Jan 2023 03:04:05 GMT"));
+    assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
     // A file whose name contains its digest is served without revalidation.
     let list = content(3, 50_000);
     let path = format!("/dists/stable/main/binary-amd64/by-hash/SHA256/{}", imirror_tests::sha256(&list));
@@ -140,48 +140,49 @@ fn same_or_newer_cached_version_is_not_downloaded_again() {
 
 #[test]
 fn upstream_age_header_is_carried_forward() {
-    let (origin, node) = pair();
-    origin.put(DEB, Page::new(content(1, 1000)).with_header("Age: 500").with_header("Cache-Control: max-age=3000"));
+    let (origin, node) = start_origin_and_node();
+    origin
+        .put(DEB_PATH, Page::new(content(1, 1000)).with_header("Age: 500").with_header("Cache-Control: max-age=3000"));
     // The later requests are served by the fast path.
     for _ in 0..4 {
-        let age = node.get(&origin.url(DEB)).header("age").and_then(|age| age.parse::<u64>().ok());
+        let age = node.get(&origin.url(DEB_PATH)).header("age").and_then(|age| age.parse::<u64>().ok());
         assert!(age.is_some_and(|age| age >= 500), "{age:?}");
     }
-    assert_eq!(origin.requests(DEB).len(), 1);
+    assert_eq!(origin.requests(DEB_PATH).len(), 1);
 }
 
 #[test]
 fn upstream_without_validators_is_revalidated_by_length() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 200_000);
-    origin.put(DEB, Page::new(body.clone()).without_validators());
+    origin.put(DEB_PATH, Page::new(body.clone()).without_validators());
     for _ in 0..3 {
-        assert_eq!(node.get(&origin.url(DEB)).body, body);
+        assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
     }
-    assert_eq!(origin.sent(DEB), body.len());
+    assert_eq!(origin.sent(DEB_PATH), body.len());
     let changed = content(2, 200_001);
-    origin.put(DEB, Page::new(changed.clone()).without_validators());
-    assert_eq!(node.get(&origin.url(DEB)).body, changed);
+    origin.put(DEB_PATH, Page::new(changed.clone()).without_validators());
+    assert_eq!(node.get(&origin.url(DEB_PATH)).body, changed);
 }
 
 #[test]
 fn file_removed_upstream_is_removed_from_the_cache() {
-    let (origin, node) = pair();
-    origin.put(DEB, Page::new(content(1, 1000)));
-    assert_eq!(node.get(&origin.url(DEB)).status, 200);
-    origin.remove(DEB);
-    assert_eq!(node.get(&origin.url(DEB)).status, 404);
-    let lookup = node.command(&["lookup", "--json", &origin.url(DEB)]).output().unwrap();
+    let (origin, node) = start_origin_and_node();
+    origin.put(DEB_PATH, Page::new(content(1, 1000)));
+    assert_eq!(node.get(&origin.url(DEB_PATH)).status, 200);
+    origin.remove(DEB_PATH);
+    assert_eq!(node.get(&origin.url(DEB_PATH)).status, 404);
+    let lookup = node.command(&["lookup", "--json", &origin.url(DEB_PATH)]).output().unwrap();
     let found: serde_json::Value = serde_json::from_slice(&lookup.stdout).unwrap();
     assert!(found["stored"].is_null(), "{found}");
 }
 
 #[test]
 fn concurrent_clients_share_one_upstream_request() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 3_000_000);
-    origin.put(DEB, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
-    let url = origin.url(DEB);
+    origin.put(DEB_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+    let url = origin.url(DEB_PATH);
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..32).map(|_| scope.spawn(|| node.get(&url))).collect();
         // All clients have joined the download once the node reports 32 readers.
@@ -198,15 +199,15 @@ fn concurrent_clients_share_one_upstream_request() {
             assert!(response.complete && response.body == body);
         }
     });
-    assert_eq!(origin.sent(DEB), body.len());
+    assert_eq!(origin.sent(DEB_PATH), body.len());
 }
 
 #[test]
 fn head_conditional_and_range_requests_follow_the_same_rules() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 500_000);
-    origin.put(DEB, Page::new(body.clone()));
-    let url = origin.url(DEB);
+    origin.put(DEB_PATH, Page::new(body.clone()));
+    let url = origin.url(DEB_PATH);
     let head = request(&node.address(), "HEAD", &url, origin.address(), &[]);
     assert_eq!((head.status, head.header("content-length")), (200, Some("500000")));
     assert!(node.objects().is_empty());
@@ -227,16 +228,16 @@ fn head_conditional_and_range_requests_follow_the_same_rules() {
     assert_eq!((many.status, many.complete, text.matches("Content-Range: bytes ").count()), (206, true, 256));
     let most = node.get_with(&url, &["Range: bytes=0-249999,250001-499999"]);
     assert_eq!((most.status, most.body == body), (200, true), "parts would be longer than all of it");
-    assert_eq!(origin.sent(DEB), body.len());
+    assert_eq!(origin.sent(DEB_PATH), body.len());
 }
 
 #[test]
 fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
-    let (origin, node) = pair();
-    origin.put(DEB, Page::new(content(1, 1000)));
-    let url = origin.url(DEB);
+    let (origin, node) = start_origin_and_node();
+    origin.put(DEB_PATH, Page::new(content(1, 1000)));
+    let url = origin.url(DEB_PATH);
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 504);
-    assert_eq!(origin.requests(DEB).len(), 0);
+    assert_eq!(origin.requests(DEB_PATH).len(), 0);
     assert_eq!(node.get_with(&url, &["Authorization: Basic eDp5"]).status, 200);
     assert!(node.objects().is_empty(), "what carries credentials is not stored");
     assert_eq!(node.get(&url).status, 200);
@@ -246,9 +247,9 @@ fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
 /// Simulates a captive portal that responds instead of upstream.
 #[test]
 fn captive_portal_page_does_not_replace_a_cached_file() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 100_000);
-    for path in [DEB, RELEASE] {
+    for path in [DEB_PATH, RELEASE_PATH] {
         let url = origin.url(path);
         origin.put(path, Page::new(body.clone()));
         assert_eq!(node.get(&url).body, body);
@@ -274,41 +275,41 @@ fn captive_portal_page_does_not_replace_a_cached_file() {
 
 #[test]
 fn a_304_revalidates_only_the_version_that_it_names() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let (old, new) = (content(1, 100_000), content(2, 120_000));
     let newer = Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT");
-    origin.put(RELEASE, Page::new(old.clone()));
-    assert_eq!(node.get(&origin.url(RELEASE)).body, old);
+    origin.put(RELEASE_PATH, Page::new(old.clone()));
+    assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, old);
     // The 304 names an unknown version, and upstream repeats it even for an unconditional request.
-    origin.put(RELEASE, newer.clone().with_misbehaviour(Misbehaviour::AlwaysNotModified));
-    let stale = node.get(&origin.url(RELEASE));
+    origin.put(RELEASE_PATH, newer.clone().with_misbehaviour(Misbehaviour::AlwaysNotModified));
+    let stale = node.get(&origin.url(RELEASE_PATH));
     assert_eq!((stale.status, &stale.body), (200, &old));
-    assert_eq!(origin.requests(RELEASE).len(), 3);
-    assert!(!origin.requests(RELEASE)[2].headers.contains_key("if-none-match"));
+    assert_eq!(origin.requests(RELEASE_PATH).len(), 3);
+    assert!(!origin.requests(RELEASE_PATH)[2].headers.contains_key("if-none-match"));
     // This time the unconditional request returns the new version.
-    origin.put(RELEASE, newer.with_misbehaviour(Misbehaviour::NotModified));
-    assert_eq!(node.get(&origin.url(RELEASE)).body, new);
+    origin.put(RELEASE_PATH, newer.with_misbehaviour(Misbehaviour::NotModified));
+    assert_eq!(node.get(&origin.url(RELEASE_PATH)).body, new);
     // A 304 is not a valid response to an unconditional request.
-    origin.put(DEB, Page::new(old).with_misbehaviour(Misbehaviour::AlwaysNotModified));
-    let refused = node.get(&origin.url(DEB));
+    origin.put(DEB_PATH, Page::new(old).with_misbehaviour(Misbehaviour::AlwaysNotModified));
+    let refused = node.get(&origin.url(DEB_PATH));
     assert_eq!(refused.status, 502, "{}", String::from_utf8_lossy(&refused.body));
 }
 
 #[test]
 fn response_changed_by_an_intermediary_is_passed_through_whole() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 200_000);
-    origin.put(DEB, Page::new(body.clone()).with_status(203));
-    let response = node.get(&origin.url(DEB));
+    origin.put(DEB_PATH, Page::new(body.clone()).with_status(203));
+    let response = node.get(&origin.url(DEB_PATH));
     assert_eq!((response.status, response.complete, response.body == body), (203, true, true));
     assert!(node.objects().is_empty());
 }
 
 #[test]
 fn changed_metadata_with_the_same_date_is_detected() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     // Reproducible builds always have the same date, and often the same length.
-    for path in [RELEASE, "/dists/stable/main/binary-amd64/Packages", "/core/os/x86_64/core.db"] {
+    for path in [RELEASE_PATH, "/dists/stable/main/binary-amd64/Packages", "/core/os/x86_64/core.db"] {
         for seed in 1..4 {
             let body = content(seed, 50_000);
             origin.put(path, Page { etag: None, ..Page::new(body.clone()) });
@@ -321,8 +322,8 @@ fn changed_metadata_with_the_same_date_is_detected() {
 
 #[test]
 fn busy_upstream_retry_after_reaches_the_client() {
-    let (origin, node) = pair();
-    for (status, path) in [(429, DEB), (503, RELEASE)] {
+    let (origin, node) = start_origin_and_node();
+    for (status, path) in [(429, DEB_PATH), (503, RELEASE_PATH)] {
         origin.put(path, Page::new(b"busy".to_vec()).with_status(status).with_header("Retry-After: 7"));
         let response = node.get(&origin.url(path));
         assert_eq!((response.status, response.header("retry-after")), (status, Some("7")), "{response:?}");
@@ -332,10 +333,10 @@ fn busy_upstream_retry_after_reaches_the_client() {
 /// Servers behind one host name send different ETags if they derive them from inode numbers.
 #[test]
 fn servers_with_different_etags_each_send_a_file_once() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 100_000);
     let put = |path: &str, tag: &str, page: Page| origin.put(path, Page { etag: Some(format!("\"{tag}\"")), ..page });
-    for path in ["/core/os/x86_64/core.db", RELEASE] {
+    for path in ["/core/os/x86_64/core.db", RELEASE_PATH] {
         for server in ["a", "b", "c"].into_iter().cycle().take(9) {
             put(path, server, Page::new(body.clone()));
             let response = node.get(&origin.url(path));

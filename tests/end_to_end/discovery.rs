@@ -45,7 +45,7 @@ impl DiscoveryHarness {
     }
 
     /// Waits for a candidate that matches `wanted`. Other candidates are kept for later calls.
-    fn hears(&mut self, what: &str, wanted: impl Fn(&Candidate) -> bool) {
+    fn wait_for_candidate(&mut self, what: &str, wanted: impl Fn(&Candidate) -> bool) {
         let seen = &mut self.seen;
         while !seen.iter().any(&wanted) {
             let next =
@@ -54,10 +54,10 @@ impl DiscoveryHarness {
         }
     }
 
-    fn hears_of(&mut self, node: u8, address: &str) {
+    fn wait_for_node(&mut self, node: u8, address: &str) {
         let address: SocketAddr = address.parse().unwrap();
         let expected = Candidate { address, peer: Some(id(node)), method: DiscoveryMethod::Mdns };
-        self.hears(&format!("{expected:?}"), |candidate| *candidate == expected);
+        self.wait_for_candidate(&format!("{expected:?}"), |candidate| *candidate == expected);
     }
 
     fn leave(mut self) -> TempDir {
@@ -82,18 +82,18 @@ fn nodes_discover_their_own_site_only() {
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     let mut second = DiscoveryHarness::start(lan.host(1), 2, 7);
     for address in ["10.77.0.2:3142", "[fd77::2]:3142", "[fe80::2%2]:3142"] {
-        first.hears_of(2, address);
+        first.wait_for_node(2, address);
     }
-    second.hears_of(1, "10.77.0.1:3142");
+    second.wait_for_node(1, "10.77.0.1:3142");
     // An instance that starts later discovers the existing ones.
     let mut third = DiscoveryHarness::start(lan.host(2), 3, 7);
-    third.hears_of(1, "10.77.0.1:3142");
-    third.hears_of(2, "10.77.0.2:3142");
-    first.hears_of(3, "10.77.0.3:3142");
+    third.wait_for_node(1, "10.77.0.1:3142");
+    third.wait_for_node(2, "10.77.0.2:3142");
+    first.wait_for_node(3, "10.77.0.3:3142");
     // A new member of the other site discovers that site too.
     let mut another = DiscoveryHarness::start(lan.host(0), 5, 9);
-    other.hears_of(5, "10.77.0.1:3142");
-    another.hears_of(4, "10.77.0.4:3142");
+    other.wait_for_node(5, "10.77.0.1:3142");
+    another.wait_for_node(4, "10.77.0.4:3142");
     for (search, own, site) in
         [(first, 1, [1, 2, 3]), (second, 2, [1, 2, 3]), (third, 3, [1, 2, 3]), (other, 4, [4, 4, 5])]
     {
@@ -110,12 +110,12 @@ fn new_address_is_discovered() {
     let lan = Lan::new(2);
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     let second = DiscoveryHarness::start(lan.host(1), 2, 7);
-    first.hears_of(2, "10.77.0.2:3142");
+    first.wait_for_node(2, "10.77.0.2:3142");
     let mut own = second.discovery.as_ref().unwrap().addresses();
     let told = |addresses: &Vec<SocketAddr>| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
     assert_eq!(told(&own.borrow_and_update()), ["10.77.0.2:3142", "[fd77::2]:3142"]);
     shell(lan.host(1), "ip addr del 10.77.0.2/24 dev eth0; ip addr add 10.77.0.99/24 dev eth0");
-    first.hears_of(2, "10.77.0.99:3142");
+    first.wait_for_node(2, "10.77.0.99:3142");
     second.runtime.block_on(own.wait_for(|own| told(own) == ["10.77.0.99:3142", "[fd77::2]:3142"])).unwrap();
 }
 
@@ -168,11 +168,11 @@ fn lost_address_is_queried_again() {
     let lan = Lan::new(1);
     announce_half(&lan);
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
-    first.hears_of(2, "[fd77::fe]:3142");
-    first.hears_of(2, "10.77.0.254:3142");
+    first.wait_for_node(2, "[fd77::fe]:3142");
+    first.wait_for_node(2, "10.77.0.254:3142");
 }
 
-fn examined(node: &Node) -> String {
+fn doctor_output(node: &Node) -> String {
     String::from_utf8(node.command(&["doctor"]).output().unwrap().stdout).unwrap()
 }
 
@@ -183,10 +183,10 @@ fn exclusive_use_of_the_mdns_port_is_detected() {
     let mut node = Node::on(lan.host(0), "lab1", "");
     node.run();
     node.wait_for_log("UDP port 5353 is in use by another program");
-    let output = examined(&node);
+    let output = doctor_output(&node);
     assert!(output.contains("warn  multicast       another program has exclusive use of UDP port 5353"), "{output}");
     drop(holder);
-    let output = examined(&node);
+    let output = doctor_output(&node);
     assert!(output.contains("ok    multicast       works on eth0"), "{output}");
 }
 
@@ -196,7 +196,7 @@ fn doctor_discovers_a_node_without_being_taken_for_one() {
     let mut node = Node::on(lan.host(0), "lab1", "[site]\nmdns = false\n");
     node.run();
     let other = Node::on(lan.host(1), "lab2", "[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n");
-    let output = examined(&other);
+    let output = doctor_output(&other);
     assert!(output.contains("UDP to nodes    1 of 1 known addresses respond"), "{output}");
     assert!(!node.log().contains("was rejected because"), "{}", node.log());
 }
@@ -208,7 +208,7 @@ fn output_of(node: &Node, subcommand: &str) -> String {
 #[test]
 fn lone_node_reports_a_neighbouring_site() {
     let lan = Lan::new(3);
-    let mut site = lan_site::site(&lan, 2);
+    let mut site = lan_site::start_site(&lan, 2);
     let mut connected_peer = Node::on(lan.host(2), "srv9", "");
     connected_peer.run();
     let neighbours = |node: &Node| node.status()["site"]["neighbours"].as_array().map_or(0, Vec::len);
@@ -217,13 +217,13 @@ fn lone_node_reports_a_neighbouring_site() {
     let both = format!("{found}. To join it, run `imirror site show` there");
     assert!(output_of(&connected_peer, "nodes").contains(&both), "{}", output_of(&connected_peer, "nodes"));
     assert!(output_of(&connected_peer, "status").contains(found), "{}", output_of(&connected_peer, "status"));
-    assert!(examined(&connected_peer).contains(&both), "{}", examined(&connected_peer));
+    assert!(doctor_output(&connected_peer).contains(&both), "{}", doctor_output(&connected_peer));
     // A node that has a peer does not report other sites, and a restarted member is not taken for another site.
     site[0].wait_for(|| neighbours(&site[0]) == 1);
     assert!(!output_of(&site[0], "status").contains("another site"));
     site[1].stop();
     site[1].run();
-    site[0].wait_for(|| lan_site::alive(&site[0]) == 2);
+    site[0].wait_for(|| lan_site::live_node_count(&site[0]) == 2);
     for node in site.iter().chain([&connected_peer]) {
         assert!(
             !node.log().contains("was rejected because") && !node.log().contains("belongs to another site"),
@@ -249,7 +249,7 @@ fn apt_finds_a_node_that_announces_itself() {
     assert_eq!(detected(), "DIRECT\n");
     let announced = DiscoveryHarness::start(lan.host(0), 1, 7);
     let mut other = DiscoveryHarness::start(lan.host(1), 2, 7);
-    other.hears_of(1, "10.77.0.1:3142");
+    other.wait_for_node(1, "10.77.0.1:3142");
     assert!(node_found());
     // An announced node is not used unless it responds.
     node.kill();
@@ -273,7 +273,7 @@ fn discovery_works_without_ipv4_or_a_router() {
     }
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     let _second = DiscoveryHarness::start(lan.host(1), 2, 7);
-    first.hears_of(2, "[fe80::2%2]:3142");
+    first.wait_for_node(2, "[fe80::2%2]:3142");
     assert!(first.discovery.as_ref().unwrap().addresses().borrow().is_empty(), "others have no use for these");
 }
 
@@ -290,7 +290,7 @@ fn discovery_ignores_container_and_tunnel_interfaces() {
     }
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     let second = DiscoveryHarness::start(lan.host(1), 2, 7);
-    first.hears_of(2, "10.77.0.2:3142");
+    first.wait_for_node(2, "10.77.0.2:3142");
     let own = second.discovery.as_ref().unwrap().addresses().borrow().clone();
     let own: Vec<String> = own.iter().map(ToString::to_string).collect();
     assert_eq!(own, ["10.77.0.2:3142", "10.99.1.1:3142", "[fd77::2]:3142"]);
@@ -307,8 +307,8 @@ fn link_that_comes_up_later_is_used() {
     let mut second = DiscoveryHarness::start(lan.host(1), 2, 7);
     shell(lan.host(1), "ip link set eth0 up");
     // Accept any address, because not all of them survive the link change.
-    first.hears("the second", |candidate| candidate.peer == Some(id(2)));
-    second.hears("the first", |candidate| candidate.peer == Some(id(1)));
+    first.wait_for_candidate("the second", |candidate| candidate.peer == Some(id(2)));
+    second.wait_for_candidate("the first", |candidate| candidate.peer == Some(id(1)));
 }
 
 #[test]
@@ -316,13 +316,14 @@ fn working_addresses_are_remembered() {
     let lan = Lan::new(1);
     let good: SocketAddr = "10.77.0.9:3142".parse().unwrap();
     let first = DiscoveryHarness::start_in(tempfile::tempdir().unwrap(), lan.host(0), 1, 7, false);
-    first.discovery.as_ref().unwrap().remember(vec![good], vec![]);
+    first.discovery.as_ref().unwrap().save_member_addresses(vec![good], vec![]);
     let file = first.dir.path().join("peers");
     while std::fs::read_to_string(&file).unwrap_or_default() != "10.77.0.9:3142\n" {
         std::thread::yield_now();
     }
     let dir = first.leave();
     let mut again = DiscoveryHarness::start_in(dir, lan.host(0), 1, 7, false);
-    again
-        .hears("what was good", |c| *c == Candidate { address: good, peer: None, method: DiscoveryMethod::Remembered });
+    again.wait_for_candidate("what was good", |c| {
+        *c == Candidate { address: good, peer: None, method: DiscoveryMethod::Remembered }
+    });
 }

@@ -7,15 +7,15 @@ use imirror_tests::http::Connection;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-const RPM: &str = "/Packages/a-1-1.x86_64.rpm";
+const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
 
-fn pair() -> (Origin, Node) {
+fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     (origin, node)
 }
 
-fn open(node: &Node, url: &str, headers: &str) -> Connection {
+fn send_request(node: &Node, url: &str, headers: &str) -> Connection {
     let mut connection = Connection::open(&node.address());
     let host = url.split('/').nth(2).unwrap();
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n"));
@@ -24,48 +24,48 @@ fn open(node: &Node, url: &str, headers: &str) -> Connection {
 
 #[test]
 fn slow_or_disconnected_client_does_not_affect_others() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 20_000_000);
-    origin.put(RPM, Page::new(body.clone()));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    let url = origin.url(RPM_PATH);
     // One client stops reading after the headers, and another disconnects halfway.
-    let mut slow = open(&node, &url, "");
+    let mut slow = send_request(&node, &url, "");
     assert_eq!(slow.read_head().unwrap().0, 200);
-    let mut leaving = open(&node, &url, "");
+    let mut leaving = send_request(&node, &url, "");
     leaving.read_head().unwrap();
     leaving.read(1000);
     drop(leaving);
     assert!(node.get(&url).body == body);
     assert!(slow.read(body.len()) == body);
-    assert_eq!(origin.sent(RPM), body.len());
+    assert_eq!(origin.sent(RPM_PATH), body.len());
 }
 
 #[test]
 fn late_client_gets_the_downloaded_part_at_once() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 4_000_000);
-    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
-    let url = origin.url(RPM);
-    let mut first = open(&node, &url, "");
+    origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
+    let url = origin.url(RPM_PATH);
+    let mut first = send_request(&node, &url, "");
     first.read_head().unwrap();
     assert_eq!(first.read(2_000_000), body[..2_000_000]);
     // Upstream stalls until the second client has received the bytes downloaded so far.
-    let mut second = open(&node, &url, "");
+    let mut second = send_request(&node, &url, "");
     second.read_head().unwrap();
     assert_eq!(second.read(2_000_000), body[..2_000_000]);
     origin.release();
     assert!(first.read(2_000_000) == body[2_000_000..] && second.read(2_000_000) == body[2_000_000..]);
-    assert_eq!(origin.sent(RPM), body.len());
+    assert_eq!(origin.sent(RPM_PATH), body.len());
 }
 
 #[test]
 fn file_purged_during_its_download_is_not_stored() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 4_000_000);
-    let (url, dir) = (origin.url(RPM), origin.url("/Packages"));
+    let (url, dir) = (origin.url(RPM_PATH), origin.url("/Packages"));
     for arguments in [&["purge", &url][..], &["purge", "--repo", &dir]] {
-        origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
-        let mut client = open(&node, &url, "");
+        origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
+        let mut client = send_request(&node, &url, "");
         client.read_head().unwrap();
         client.read(2_000_000);
         assert!(node.command(arguments).status().unwrap().success());
@@ -78,32 +78,35 @@ fn file_purged_during_its_download_is_not_stored() {
 
 #[test]
 fn interrupted_download_resumes_with_a_range_of_the_same_version() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 5_000_000);
-    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(3_000_000, 1)));
-    let response = node.get(&origin.url(RPM));
+    origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::CutAt(3_000_000, 1)));
+    let response = node.get(&origin.url(RPM_PATH));
     assert!(response.complete && response.body == body);
-    let seen = origin.requests(RPM);
+    let seen = origin.requests(RPM_PATH);
     assert_eq!(seen.len(), 2);
     assert!(seen[1].headers["range"].starts_with("bytes=") && seen[1].headers.contains_key("if-range"), "{seen:?}");
-    assert_eq!(origin.sent(RPM), body.len());
+    assert_eq!(origin.sent(RPM_PATH), body.len());
 }
 
 #[test]
 fn a_source_that_ignores_ranges_is_compared_byte_by_byte() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 3_000_000);
-    origin.put(RPM, Page::new(body.clone()).without_validators().with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)));
-    let response = node.get(&origin.url(RPM));
+    origin.put(
+        RPM_PATH,
+        Page::new(body.clone()).without_validators().with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)),
+    );
+    let response = node.get(&origin.url(RPM_PATH));
     assert!(response.complete && response.body == body);
 }
 
 #[test]
 fn closed_connection_is_not_taken_for_the_end_of_the_file() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let whole = Page::new(content(1, 500_000));
     let half = Page { body: Arc::new(whole.body[..200_000].to_vec()), ..whole.clone() };
-    for path in [RPM, "/dists/stable/InRelease", "/extra/os/x86_64/extra.db"] {
+    for path in [RPM_PATH, "/dists/stable/InRelease", "/extra/os/x86_64/extra.db"] {
         let url = origin.url(path);
         origin.put(path, half.clone().with_misbehaviour(Misbehaviour::NoLength));
         // The truncated response looks complete to the client, as it would without a node.
@@ -134,12 +137,12 @@ fn client_never_gets_a_range_that_it_did_not_request() {
     let long = Page::new(content(1, 3_000_000)).with_header("Cache-Control: max-age=600");
     let short = Page { body: Arc::new(long.body[..1_000_000].to_vec()), ..long.clone() };
     let odd = |failure| short.clone().with_misbehaviour(failure);
-    for path in [RPM, "/anything.bin"] {
+    for path in [RPM_PATH, "/anything.bin"] {
         let url = origin.url(path);
         // Leave a partial download of a long file, and then replace the file upstream with a shorter one.
         for page in [short.clone(), odd(Misbehaviour::AlwaysNotModified)] {
             origin.put(path, long.clone().with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
-            let mut client = open(&node, &url, "");
+            let mut client = send_request(&node, &url, "");
             client.read_head().unwrap();
             assert_eq!(client.read(1_000_000), *short.body);
             drop(client);
@@ -170,14 +173,14 @@ fn client_never_gets_a_range_that_it_did_not_request() {
 
 #[test]
 fn two_versions_are_never_spliced() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let (old, new) = (content(1, 3_000_000), content(2, 3_000_000));
-    origin.put(RPM, Page::new(old.clone()).with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)));
-    let url = origin.url(RPM);
-    let mut client = open(&node, &url, "");
+    origin.put(RPM_PATH, Page::new(old.clone()).with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)));
+    let url = origin.url(RPM_PATH);
+    let mut client = send_request(&node, &url, "");
     client.read_head().unwrap();
     let mut got = client.read(500_000);
-    origin.put(RPM, Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
+    origin.put(RPM_PATH, Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     got.extend(client.read(3_000_000));
     assert!(got == old[..got.len()] || got == old, "bytes of two versions");
     let next = node.get(&url);
@@ -206,7 +209,7 @@ fn another_mirror_of_the_repository_takes_over() {
 
 #[test]
 fn digest_mismatch_never_yields_a_complete_response() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let right = content(1, 300_000);
     let path = format!("/repodata/{}-primary.xml.gz", imirror_tests::sha256(&right));
     let mut wrong = right.clone();
@@ -221,16 +224,16 @@ fn digest_mismatch_never_yields_a_complete_response() {
 
 #[test]
 fn a_range_far_ahead_does_not_wait() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 8_000_000);
     let page = Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000));
-    origin.put(RPM, page.clone());
-    let url = origin.url(RPM);
-    let mut whole = open(&node, &url, "");
+    origin.put(RPM_PATH, page.clone());
+    let url = origin.url(RPM_PATH);
+    let mut whole = send_request(&node, &url, "");
     whole.read_head().unwrap();
     assert_eq!(whole.read(1_000_000), body[..1_000_000]);
     // New upstream requests succeed from here on, while the first one remains stalled.
-    origin.put(RPM, Page::new(body.clone()));
+    origin.put(RPM_PATH, Page::new(body.clone()));
     let part = node.get_with(&url, &["Range: bytes=6000000-6999999"]);
     assert_eq!(part.status, 206);
     assert!(part.complete && part.body == body[6_000_000..7_000_000]);
@@ -240,12 +243,12 @@ fn a_range_far_ahead_does_not_wait() {
 
 #[test]
 fn shutdown_during_downloads_is_clean() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     let mut clients = Vec::new();
     for i in 0..20 {
         let path = format!("/Packages/p{i}-1-1.x86_64.rpm");
         origin.put(&path, Page::new(content(i, 2_000_000)).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
-        let mut client = open(&node, &origin.url(&path), "");
+        let mut client = send_request(&node, &origin.url(&path), "");
         client.read_head().unwrap();
         assert_eq!(client.read(1_000_000).len(), 1_000_000);
         clients.push(client);
@@ -258,31 +261,31 @@ fn shutdown_during_downloads_is_clean() {
 
 #[test]
 fn a_partial_download_survives_a_kill_and_is_resumed() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     let body = content(1, 40_000_000);
-    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(30_000_000)));
-    let url = origin.url(RPM);
-    let mut client = open(&node, &url, "");
+    origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(30_000_000)));
+    let url = origin.url(RPM_PATH);
+    let mut client = send_request(&node, &url, "");
     client.read_head().unwrap();
     assert!(client.read(30_000_000) == body[..30_000_000]);
     drop(client);
     node.stop();
-    origin.put(RPM, Page::new(body.clone()));
+    origin.put(RPM_PATH, Page::new(body.clone()));
     node.run();
-    let before = origin.requests(RPM).len();
+    let before = origin.requests(RPM_PATH).len();
     assert!(node.get(&url).body == body);
-    let resumed = &origin.requests(RPM)[before..];
+    let resumed = &origin.requests(RPM_PATH)[before..];
     assert!(resumed[0].headers.contains_key("range"), "{resumed:?}");
     origin.release();
 }
 
 #[test]
 fn partial_download_damaged_on_disk_is_never_served() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     let body = content(1, 3_000_000);
-    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
-    let url = origin.url(RPM);
-    let mut client = open(&node, &url, "");
+    origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
+    let url = origin.url(RPM_PATH);
+    let mut client = send_request(&node, &url, "");
     client.read_head().unwrap();
     assert!(client.read(2_000_000) == body[..2_000_000]);
     drop(client);
@@ -290,7 +293,7 @@ fn partial_download_damaged_on_disk_is_never_served() {
     let partial = std::fs::read_dir(node.dir().join("cache/partial")).unwrap().map(|file| file.unwrap().path());
     let partial = partial.into_iter().find(|path| path.extension().is_none()).unwrap();
     imirror_tests::node::flip_byte(&partial, 1_000_000);
-    origin.put(RPM, Page::new(body.clone()));
+    origin.put(RPM_PATH, Page::new(body.clone()));
     node.run();
     assert!((0..2).all(|_| node.get(&url).body == body));
     origin.release();

@@ -9,12 +9,12 @@ use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::squid::Squid;
 
-use crate::site::{site, site_on};
-use crate::squid::{addresses, deployed, snippet};
+use crate::site::{site_on, start_site};
+use crate::squid::{addresses, deploy_file, snippet};
 
-const DEB: &str = "/pool/a_1.0_amd64.deb";
+const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 
-fn text(response: &Response) -> String {
+fn body_text(response: &Response) -> String {
     String::from_utf8_lossy(&response.body).into_owned()
 }
 
@@ -27,29 +27,29 @@ fn request_count(node: &Node, what: &str) -> usize {
 #[test]
 fn request_that_already_passed_through_the_site_is_refused() {
     let origin = Origin::start();
-    let nodes = site(2, &origin);
-    origin.put(DEB, Page::new(content(1, 1000)));
+    let nodes = start_site(2, &origin);
+    origin.put(DEB_PATH, Page::new(content(1, 1000)));
     origin.put("/index.html", Page::new(b"hello".to_vec()));
     let id = nodes[0].status()["site"]["id"].as_str().unwrap().to_owned();
     let site_id = format!("CDN-Loop: a.example.org, imirror-{id}; n=1");
     let circles =
         ["Via: 1.1 squid (squid/5.7), 1.1 lab1 (imirror)", "Via: 1.1 lab2 (imirror), 1.1 squid (squid/5.7)", &site_id];
     for header in circles {
-        for path in [DEB, "/index.html"] {
+        for path in [DEB_PATH, "/index.html"] {
             let response = nodes[0].get_with(&origin.url(path), &[header]);
-            assert_eq!(response.status, 508, "{header} {path}: {}", text(&response));
-            assert!(text(&response).contains("forwarding loop"), "{}", text(&response));
+            assert_eq!(response.status, 508, "{header} {path}: {}", body_text(&response));
+            assert!(body_text(&response).contains("forwarding loop"), "{}", body_text(&response));
             assert!(origin.requests(path).is_empty());
         }
         let tunnel = nodes[0].request("CONNECT", "example.org:443", "example.org:443", &[header]);
-        assert_eq!(tunnel.status, 508, "{header}: {}", text(&tunnel));
+        assert_eq!(tunnel.status, 508, "{header}: {}", body_text(&tunnel));
     }
     // Nodes of other sites, and other proxies with the same name as this node, do not indicate a loop.
     for header in ["Via: 1.1 lab7 (imirror), 1.1 lab1 (squid)", "CDN-Loop: imirror-0000000000000000"] {
-        assert_eq!(nodes[0].get_with(&origin.url(DEB), &[header]).status, 200, "{header}");
+        assert_eq!(nodes[0].get_with(&origin.url(DEB_PATH), &[header]).status, 200, "{header}");
         assert_eq!(nodes[0].get_with(&origin.url("/index.html"), &[header]).status, 200, "{header}");
     }
-    let [package, page] = [DEB, "/index.html"].map(|path| origin.requests(path)[0].headers.clone());
+    let [package, page] = [DEB_PATH, "/index.html"].map(|path| origin.requests(path)[0].headers.clone());
     assert_eq!((&*package["via"], &package["cdn-loop"]), ("1.1 lab1 (imirror)", &format!("imirror-{id}")));
     assert!(page["via"].starts_with("1.1 lab7 (imirror), ") && page["cdn-loop"].ends_with(&id), "{page:?}");
 }
@@ -75,16 +75,16 @@ fn node_refuses_to_be_its_own_proxy_or_mirror() {
         node.request("CONNECT", "repo.example.org:443", "repo.example.org:443", &[]),
         node.request("GET", "/HTTPS///repo.example.org/a_1_all.deb", &address.to_string(), &[]),
     ] {
-        assert_eq!(response.status, 502, "{}", text(&response));
-        assert!(text(&response).contains("belongs to this node itself"), "{}", text(&response));
+        assert_eq!(response.status, 502, "{}", body_text(&response));
+        assert!(body_text(&response).contains("belongs to this node itself"), "{}", body_text(&response));
     }
     drop(node);
 
     let itself = format!("[repos.lab]\nupstreams = [\"http://{address}/lab\"]\n");
     let mut node = Node::start_at(address, &[&address.to_string()], &itself);
     let response = node.request("GET", "/lab/a_1_all.deb", &address.to_string(), &[]);
-    assert_eq!(response.status, 403, "{}", text(&response));
-    assert!(text(&response).contains("belongs to this node itself"), "{}", text(&response));
+    assert_eq!(response.status, 403, "{}", body_text(&response));
+    assert!(body_text(&response).contains("belongs to this node itself"), "{}", body_text(&response));
     node.stop();
     assert_eq!(request_count(&node, "a_1_all.deb"), 1);
 }
@@ -116,8 +116,8 @@ fn loop_between_two_nodes_is_detected() {
             let method = if is_tunnel { "CONNECT" } else { "GET" };
             let response = nodes[0].request(method, target, "repo.example.org", &[]);
             // For other content, the error response passes through unchanged.
-            assert!(matches!(response.status, 502 | 508), "{target}: {} {}", response.status, text(&response));
-            let output = text(&response);
+            assert!(matches!(response.status, 502 | 508), "{target}: {} {}", response.status, body_text(&response));
+            let output = body_text(&response);
             assert!(output.contains("loop") || output.contains(" 502"), "{target}: {output}");
         }
         nodes.iter_mut().for_each(Node::stop);
@@ -148,7 +148,7 @@ fn loop_between_a_node_and_squid_is_detected() {
             let body = content(number, 10_000);
             origin.put(&path, Page::new(body.clone()));
             let response = squid.get(&origin.url(&path));
-            assert_eq!((response.status, response.body == body), (200, true), "{is_told}: {}", text(&response));
+            assert_eq!((response.status, response.body == body), (200, true), "{is_told}: {}", body_text(&response));
             assert_eq!(origin.requests(&path).len(), 1);
             let through_node = origin.requests(&path)[0].headers["via"].contains("(imirror)");
             assert_eq!(through_node, is_told, "told, Squid goes direct for the node, else for the client");
@@ -170,20 +170,20 @@ fn loop_through_a_squid_rewrite_is_detected() {
     let proxy = format!("proxy = \"http://{}\"\n", squid.address());
     let mut nodes = site_on(&addresses(1), &[origin.address()], |_| proxy.clone());
     let program = format!("{} squid-rewrite --node {}", squid.imirror(), nodes[0].address());
-    let lines = deployed("rewrite.conf", &[("/usr/bin/imirror squid-rewrite", &program)]);
+    let lines = deploy_file("rewrite.conf", &[("/usr/bin/imirror squid-rewrite", &program)]);
     squid.configure(&format!("{lines}http_access allow localhost\n"));
     squid.run();
     let body = content(1, 10_000);
-    origin.put(DEB, Page::new(body.clone()));
-    let response = squid.get(&origin.url(DEB));
-    assert_eq!((response.status, response.body == body), (200, true), "{}", text(&response));
-    assert_eq!(origin.requests(DEB).len(), 1);
-    assert!(origin.requests(DEB)[0].headers["via"].contains("lab1 (imirror), 1.1 squid.example.org"));
+    origin.put(DEB_PATH, Page::new(body.clone()));
+    let response = squid.get(&origin.url(DEB_PATH));
+    assert_eq!((response.status, response.body == body), (200, true), "{}", body_text(&response));
+    assert_eq!(origin.requests(DEB_PATH).len(), 1);
+    assert!(origin.requests(DEB_PATH)[0].headers["via"].contains("lab1 (imirror), 1.1 squid.example.org"));
     let direct =
         request(squid.address(), "GET", &origin.url("/b_1_all.deb"), origin.address(), &["Via: 1.1 lab9 (imirror)"]);
     assert_eq!(direct.status, 404);
     nodes[0].stop();
-    assert_eq!(request_count(&nodes[0], DEB), 1);
+    assert_eq!(request_count(&nodes[0], DEB_PATH), 1);
     assert_eq!(request_count(&nodes[0], "b_1_all.deb"), 0, "what comes from a node goes to none");
 }
 
@@ -200,12 +200,12 @@ fn loop_is_detected_when_squid_hides_via() {
     squid.configure(&format!("{lines}via off\nrequest_header_access Via deny all\nhttp_access allow localhost\n"));
     squid.run();
     let body = content(1, 10_000);
-    origin.put(DEB, Page::new(body.clone()));
-    let response = squid.get(&origin.url(DEB));
-    assert_eq!((response.status, response.body == body), (200, true), "{}", text(&response));
-    assert_eq!(origin.requests(DEB).len(), 1);
+    origin.put(DEB_PATH, Page::new(body.clone()));
+    let response = squid.get(&origin.url(DEB_PATH));
+    assert_eq!((response.status, response.body == body), (200, true), "{}", body_text(&response));
+    assert_eq!(origin.requests(DEB_PATH).len(), 1);
     nodes.iter_mut().for_each(Node::stop);
-    let all: usize = nodes.iter().map(|node| request_count(node, DEB)).sum();
+    let all: usize = nodes.iter().map(|node| request_count(node, DEB_PATH)).sum();
     // Squid tries both nodes. Each node contacts Squid, which forwards to the node responsible for the package.
     assert!((2..=4).contains(&all), "{all} requests");
 }

@@ -9,7 +9,7 @@ use imirror_tests::origin::Origin;
 use imirror_tests::squid::Squid;
 
 use crate::site::site_on;
-use crate::squid::{addresses, assert_body, fetched, package, put, snippet};
+use crate::squid::{addresses, assert_body, fetch_through_squid, package, put, snippet};
 
 /// Returns a UDP port that is free on the given addresses.
 fn icp_port(addresses: &[SocketAddr]) -> u16 {
@@ -32,7 +32,7 @@ fn icp_response(icp_address: SocketAddr, datagram: &[u8], timeout: Duration) -> 
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(timeout)).unwrap();
     socket.send_to(datagram, icp_address).unwrap();
-    let mut response = [0; icp::LEN_MAX];
+    let mut response = [0; icp::DATAGRAM_MAX];
     let (len, from) = socket.recv_from(&mut response).ok()?;
     assert_eq!((from, usize::from(response[2]) << 8 | usize::from(response[3])), (icp_address, len));
     assert_eq!(response[4..8], datagram[4..8]);
@@ -40,7 +40,7 @@ fn icp_response(icp_address: SocketAddr, datagram: &[u8], timeout: Duration) -> 
 }
 
 fn icp_opcode(icp_address: SocketAddr, url: &str) -> u8 {
-    let query = icp::encode_query(&icp::Query { number: 0x1234_5678, url });
+    let query = icp::encode_query(&icp::IcpQuery { number: 0x1234_5678, url });
     icp_response(icp_address, &query, Duration::from_secs(30)).expect("an answer")
 }
 
@@ -95,7 +95,7 @@ fn icp_response_is_sent_from_the_queried_address() {
 fn invalid_icp_query_is_counted_and_ignored() {
     let origin = Origin::start();
     let (site, icp_addresses) = site_with_icp(1, &origin);
-    let query = icp::encode_query(&icp::Query { number: 1, url: &origin.url("/a.deb") });
+    let query = icp::encode_query(&icp::IcpQuery { number: 1, url: &origin.url("/a.deb") });
     let changed = |at: usize, byte: u8| {
         let mut bytes = query.clone();
         bytes[at] = byte;
@@ -153,17 +153,17 @@ fn squid_queries_the_nodes_over_icp() {
     assert_body(&squid.get(&url), &body);
     assert!(squid.logged(&url, 1)[8].starts_with("SIBLING_HIT/127.0.0."), "{:?}", squid.logged(&url, 1));
     assert_eq!(origin.requests(&package(1)).len(), 1, "a sibling fetches nothing");
-    assert_eq!(fetched(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
+    assert_eq!(fetch_through_squid(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
 
     let parent = Squid::with(&lines("parent"));
     assert_body(&parent.get(&url), &body);
     assert!(parent.logged(&url, 1)[8].starts_with("PARENT_HIT/127.0.0."), "{:?}", parent.logged(&url, 1));
-    let asked = fetched(&parent, &origin, 3);
+    let asked = fetch_through_squid(&parent, &origin, 3);
     assert!(asked.contains("PARENT") && asked.contains("/127.0.0."), "{asked}");
 
     site.iter_mut().for_each(Node::kill);
     for (number, squid) in [(4, &squid), (5, &parent)] {
         assert_body(&squid.get(&url), &body);
-        assert!(fetched(squid, &origin, number).contains("HIER_DIRECT/127.0.0.1"));
+        assert!(fetch_through_squid(squid, &origin, number).contains("HIER_DIRECT/127.0.0.1"));
     }
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::disk::holder_and_full_node;
 
 /// A script that builds a wheel with one module and prints its path under `packages` on the public index.
-const WHEEL: &str = "
+const WHEEL_BUILDER: &str = "
 import hashlib, sys, zipfile
 name, data, target = sys.argv[1], open(sys.argv[2], 'rb').read(), sys.argv[3]
 info = f'{name}-1.0.dist-info'
@@ -28,17 +28,17 @@ print(f'{digest[:2]}/{digest[2:4]}/{digest[4:]}', end='')
 ";
 
 /// Returns a wheel and its path on the index.
-fn wheel(name: &str) -> (Vec<u8>, String) {
+fn build_wheel(name: &str) -> (Vec<u8>, String) {
     let dir = TempDir::new().unwrap();
     let (data, target) = (dir.path().join("data"), dir.path().join("wheel"));
     std::fs::write(&data, content(1, 400_000)).unwrap();
-    let made = Command::new("python3").args(["-c", WHEEL, name]).args([&data, &target]).output().unwrap();
+    let made = Command::new("python3").args(["-c", WHEEL_BUILDER, name]).args([&data, &target]).output().unwrap();
     assert!(made.status.success(), "{made:?}");
     (std::fs::read(target).unwrap(), String::from_utf8(made.stdout).unwrap())
 }
 
 /// Installs the module with pip from an index served by the node. On failure, returns pip's output.
-fn install(node: &Node, index: &str, name: &str) -> Result<(), String> {
+fn pip_install(node: &Node, index: &str, name: &str) -> Result<(), String> {
     let dir = TempDir::new().unwrap();
     let index = format!("http://{}/HTTPS///{index}", node.address());
     let mut pip = Command::new("python3");
@@ -51,7 +51,7 @@ fn install(node: &Node, index: &str, name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn world() -> (Origin, Node, TempDir) {
+fn start_origin_and_node() -> (Origin, Node, TempDir) {
     let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
     let bundle = dir.path().join("ca.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
@@ -64,8 +64,8 @@ fn world() -> (Origin, Node, TempDir) {
 
 #[test]
 fn pip_gets_an_index_and_its_files_from_the_node() {
-    let (origin, node, _dir) = world();
-    let (bytes, place) = wheel("lab");
+    let (origin, node, _dir) = start_origin_and_node();
+    let (bytes, place) = build_wheel("lab");
     let file = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
     origin.put(&file, Page::new(bytes.clone()));
     let link = format!("<a href=\"{}#sha256={}\">lab-1.0-py3-none-any.whl</a>", origin.url(&file), sha256(&bytes));
@@ -73,13 +73,13 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
     origin.put("/simple/lab/", page.with_header("Content-Type: text/html"));
     let index = format!("{}/simple/", origin.address());
     for _ in 0..2 {
-        assert_eq!(install(&node, &index, "lab"), Ok(()));
+        assert_eq!(pip_install(&node, &index, "lab"), Ok(()));
     }
     assert_eq!(origin.sent(&file), bytes.len(), "two clients, one download");
     assert_eq!(origin.requests("/simple/lab/").len(), 2, "the index is asked each time");
     // While the index is down, both the page and the file come from the cache.
     origin.set_down(true);
-    assert_eq!(install(&node, &index, "lab"), Ok(()));
+    assert_eq!(pip_install(&node, &index, "lab"), Ok(()));
     origin.set_down(false);
 
     // A browser gets the page unchanged.
@@ -97,8 +97,8 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
 
 #[test]
 fn other_index_provides_digests_on_its_page() {
-    let (origin, node, _dir) = world();
-    let (bytes, _) = wheel("lab");
+    let (origin, node, _dir) = start_origin_and_node();
+    let (bytes, _) = build_wheel("lab");
     let name = "lab-1.0-py3-none-any.whl";
     let file = format!("/whl/{name}");
     let with = |fragment: &str| {
@@ -109,12 +109,12 @@ fn other_index_provides_digests_on_its_page() {
     let wrong = [&bytes[..bytes.len() - 1], b"x"].concat();
     with(&format!("#sha256={}", sha256(&bytes)));
     origin.put(&file, Page::new(wrong));
-    let refused = install(&node, &index, "lab").unwrap_err();
+    let refused = pip_install(&node, &index, "lab").unwrap_err();
     assert!(!refused.is_empty());
     origin.put(&file, Page::new(bytes.clone()));
     for fragment in [&*format!("#sha256={}", sha256(&bytes)), ""] {
         with(fragment);
-        assert_eq!(install(&node, &index, "lab"), Ok(()), "{fragment}");
+        assert_eq!(pip_install(&node, &index, "lab"), Ok(()), "{fragment}");
     }
     assert_eq!(
         origin.requests(&file).iter().filter(|seen| seen.sent == bytes.len()).count(),
@@ -126,8 +126,8 @@ fn other_index_provides_digests_on_its_page() {
 /// A file that does not match the digest in its path is never stored.
 #[test]
 fn a_damaged_file_of_the_public_index_is_not_kept() {
-    let (origin, node, _dir) = world();
-    let (bytes, place) = wheel("lab");
+    let (origin, node, _dir) = start_origin_and_node();
+    let (bytes, place) = build_wheel("lab");
     let file = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
     let mut damaged = bytes.clone();
     damaged[1000] ^= 1;
@@ -141,17 +141,17 @@ fn a_damaged_file_of_the_public_index_is_not_kept() {
     assert!(Path::new(&node.objects()[0]).exists());
 }
 
-const PAGE: &str = "/simple/lab/";
+const PAGE_PATH: &str = "/simple/lab/";
 const ACCEPT_JSON: &str = "Accept: application/vnd.pypi.simple.v1+json";
 
-/// Requests `PAGE` of a plain HTTP index, as an installer does.
+/// Requests `PAGE_PATH` of a plain HTTP index, as an installer does.
 fn get_page(node: &Node, index: &Origin, headers: &[&str]) -> Response {
-    node.request("GET", &format!("/{}{PAGE}", index.address()), &node.address(), headers)
+    node.request("GET", &format!("/{}{PAGE_PATH}", index.address()), &node.address(), headers)
 }
 
 fn index_with(page: Page) -> (Origin, Node) {
     let index = Origin::start();
-    index.put(PAGE, page);
+    index.put(PAGE_PATH, page);
     let node = Node::start(&[index.address()], "");
     (index, node)
 }
@@ -170,14 +170,14 @@ fn damaged_page_is_downloaded_again_in_the_same_request() {
             let got = get_page(&node, &index, &[ACCEPT_JSON]);
             assert!(got.status == 200 && got.complete && got.body == text, "{length}: {}", got.status);
         }
-        assert_eq!(index.sent(PAGE), 2 * length);
+        assert_eq!(index.sent(PAGE_PATH), 2 * length);
     }
 }
 
 #[test]
 fn node_with_a_full_disk_serves_a_page_from_the_index_or_a_peer() {
     let (index, text) = (Origin::start(), vec![b'x'; 200_000]);
-    index.put(PAGE, Page::new(text.clone()));
+    index.put(PAGE_PATH, Page::new(text.clone()));
     let [holder, full] = holder_and_full_node(&[index.address()], |node| node);
     for node in [&holder, &full] {
         assert!(get_page(node, &index, &[ACCEPT_JSON]).body == text);
@@ -192,10 +192,10 @@ fn purged_page_is_not_served_while_the_index_is_down() {
     let (index, node) = index_with(Page::new(Vec::new()));
     let forms = [ACCEPT_JSON, "User-Agent: pip/20.0"];
     for form in forms {
-        index.put(PAGE, Page::new(form.into()));
+        index.put(PAGE_PATH, Page::new(form.into()));
         assert_eq!(get_page(&node, &index, &[form]).status, 200);
     }
-    assert!(node.command(&["purge", &index.url(PAGE)]).output().unwrap().status.success());
+    assert!(node.command(&["purge", &index.url(PAGE_PATH)]).output().unwrap().status.success());
     index.set_down(true);
     for form in forms {
         assert_ne!(get_page(&node, &index, &[form]).status, 200, "{form}");
@@ -231,5 +231,5 @@ fn client_that_accepts_only_html_gets_html() {
     for accept in [format!("Accept: {html}"), format!("{ACCEPT_JSON}; q=0, {html}")] {
         assert_eq!(get_page(&node, &index, &[&accept]).header("content-type"), Some(html), "{accept}");
     }
-    assert!(index.requests(PAGE).iter().all(|seen| seen.headers["accept"] == "text/html"));
+    assert!(index.requests(PAGE_PATH).iter().all(|seen| seen.headers["accept"] == "text/html"));
 }

@@ -11,11 +11,11 @@ use imirror_tests::origin::Page;
 use imirror_tests::sha256;
 use imirror_tests::terminal::Terminal;
 
-use super::clients::run;
-use super::packages::{PackageFixture, SYSTEM, debian, recipe, source};
+use super::clients::run_command;
+use super::packages::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian, recipe, source};
 
 /// Returns the install command that the first node prints.
-fn line(trial: &PackageFixture) -> String {
+fn install_command(trial: &PackageFixture) -> String {
     trial.site()["install"].as_str().expect("the node runs").to_owned()
 }
 
@@ -33,33 +33,33 @@ fn files(machine: &Machine) -> BTreeSet<String> {
 }
 
 /// Returns the paths that were added or removed since `before`.
-fn changed(machine: &Machine, before: &BTreeSet<String>) -> Vec<String> {
+fn changed_files(machine: &Machine, before: &BTreeSet<String>) -> Vec<String> {
     files(machine).symmetric_difference(before).cloned().collect()
 }
 
 /// Asserts that `line` fails with a message containing `words` and leaves no files behind.
-fn refused(machine: &Machine, line: &str, words: &str) {
+fn assert_refused(machine: &Machine, line: &str, words: &str) {
     let before = files(machine);
     let output = machine.command(line).output().unwrap();
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && message.contains(words), "{line}\n{message}");
-    assert_eq!(changed(machine, &before), [""; 0], "{message}");
+    assert_eq!(changed_files(machine, &before), [""; 0], "{message}");
 }
 
 #[test]
 fn one_command_turns_an_empty_machine_into_a_node() {
     let trial = PackageFixture::new(debian());
-    let (machine, line) = (&trial.machine, line(&trial));
+    let (machine, line) = (&trial.machine, install_command(&trial));
     let before = files(machine);
     let output = machine.shell(&line);
     let page = format!("http://{}/-/", trial.node_address());
     assert!(output.contains(trial.site()["id"].as_str().unwrap()) && output.contains(&page), "{output}");
     assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
-    trial.is_as_it_should_be();
-    trial.is_for_root();
+    trial.assert_installed();
+    trial.assert_requires_root();
     trial.is_member();
     machine.shell("imirror uninstall");
-    assert_eq!(changed(machine, &before), [""; 0], "nothing is left");
+    assert_eq!(changed_files(machine, &before), [""; 0], "nothing is left");
 
     machine.shell(&line);
     trial.fetch();
@@ -85,15 +85,15 @@ fn one_command_turns_an_empty_machine_into_a_node() {
 #[test]
 fn install_command_reports_an_incompatible_machine() {
     let trial = PackageFixture::new(debian());
-    let (machine, line) = (&trial.machine, line(&trial));
+    let (machine, line) = (&trial.machine, install_command(&trial));
     std::fs::write(machine.shared().join("line"), &line).unwrap();
-    refused(machine, "setarch i686 sh line", "this machine is i686");
-    refused(machine, &line.replace("/install", "/other"), "cannot fetch");
+    assert_refused(machine, "setarch i686 sh line", "this machine is i686");
+    assert_refused(machine, &line.replace("/install", "/other"), "cannot fetch");
     let script = machine.shell(&format!("curl -fsS http://{}/-/program/install", trial.first.address()));
     std::fs::write(machine.shared().join("script"), &script).unwrap();
     machine.shell("rm -f /usr/bin/sudo");
-    refused(machine, "setpriv --reuid 65534 --clear-groups sh script", "the installation requires root");
-    refused(
+    assert_refused(machine, "setpriv --reuid 65534 --clear-groups sh script", "the installation requires root");
+    assert_refused(
         machine,
         &line.replace(&sha256(script.as_bytes()), &"0".repeat(64)),
         "a new command from imirror site show",
@@ -110,7 +110,7 @@ fn install_command_reports_an_incompatible_machine() {
         [(&script, "Download the script again"), (&script.replace(&digest, &sha256(&newer)), "needs a newer C library")]
     {
         std::fs::write(machine.shared().join("script"), script).unwrap();
-        refused(machine, "sh script", words);
+        assert_refused(machine, "sh script", words);
     }
 }
 
@@ -182,16 +182,18 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
 fn publish(trial: &PackageFixture) -> String {
     let dir = tempfile::tempdir().unwrap();
     let (stripped, dist, url) = (dir.path().join("program"), dir.path().join("dist"), trial.origin.url("/dist"));
-    run(Command::new("strip").arg("-o").arg(&stripped).arg(program()));
+    run_command(Command::new("strip").arg("-o").arg(&stripped).arg(program()));
     let [release] = recipe::<1>("Publish a release");
     let release = release.replace("https://example.org/imirror", &url);
-    run(Command::new("sh")
-        .args(["-ec", &format!("{release} \"$@\""), "sh", "--fast", "--program"])
-        .arg(&stripped)
-        .arg("--out")
-        .arg(&dist)
-        .current_dir(source("")));
-    run(Command::new("sha256sum").args(["--check", "--strict", "SHA256SUMS"]).current_dir(&dist));
+    run_command(
+        Command::new("sh")
+            .args(["-ec", &format!("{release} \"$@\""), "sh", "--fast", "--program"])
+            .arg(&stripped)
+            .arg("--out")
+            .arg(&dist)
+            .current_dir(source("")),
+    );
+    run_command(Command::new("sha256sum").args(["--check", "--strict", "SHA256SUMS"]).current_dir(&dist));
     trial.origin.put_tree(dir.path());
     url
 }
@@ -201,8 +203,8 @@ fn publish(trial: &PackageFixture) -> String {
 #[test]
 fn readme_install_command_turns_a_fresh_system_into_a_node() {
     let dir = tempfile::tempdir().unwrap();
-    let make = format!("{SYSTEM}\nsystem fresh apt busybox curl systemd");
-    run(Command::new("sh").args(["-ec", &make]).current_dir(&dir));
+    let make = format!("{SYSTEM_SETUP_SCRIPT}\nsystem fresh apt busybox curl systemd");
+    run_command(Command::new("sh").args(["-ec", &make]).current_dir(&dir));
     let named = std::env::var_os("SYSTEMS").unwrap_or_default();
     let others = std::env::split_paths(&named).filter(|root| root.is_dir());
     let readme = std::fs::read_to_string(source("README.md")).unwrap();
@@ -230,7 +232,7 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
 /// The second node can run an older distribution than the first node, from which it gets the binary.
 #[test]
 fn binary_runs_with_an_older_c_library() {
-    let output = run(Command::new("readelf").args(["--version-info", "--wide"]).arg(program()));
+    let output = run_command(Command::new("readelf").args(["--version-info", "--wide"]).arg(program()));
     let versions =
         output.split("Name: GLIBC_2.").skip(1).filter_map(|rest| rest.split([' ', '.']).next()?.parse().ok());
     let newest: u32 = versions.max().expect("it is linked with the C library");
@@ -244,22 +246,26 @@ fn unsuitable_machine_is_left_unchanged() {
     let machine = &Machine::start(lan.host(0), "second");
     std::fs::copy(program(), machine.shared().join("imirror")).unwrap();
     let install = "./imirror install";
-    refused(machine, "unshare --mount sh -c 'mount -t tmpfs tmpfs /run; ./imirror install'", "systemd is not running");
+    assert_refused(
+        machine,
+        "unshare --mount sh -c 'mount -t tmpfs tmpfs /run; ./imirror install'",
+        "systemd is not running",
+    );
     let image = "unshare --mount sh -c 'mount --bind /usr /usr; mount -o remount,bind,ro /usr; ./imirror install'";
-    refused(machine, image, "/usr is read-only");
-    refused(machine, "echo im2 | ./imirror install --join -", "imirror site show");
-    refused(machine, "setpriv --reuid 65534 --clear-groups ./imirror install", "sudo");
-    refused(machine, "./imirror uninstall", "is not installed");
+    assert_refused(machine, image, "/usr is read-only");
+    assert_refused(machine, "echo im2 | ./imirror install --join -", "imirror site show");
+    assert_refused(machine, "setpriv --reuid 65534 --clear-groups ./imirror install", "sudo");
+    assert_refused(machine, "./imirror uninstall", "is not installed");
     {
         let _other = machine.host().within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 3142)).unwrap());
-        refused(machine, install, "3142");
+        assert_refused(machine, install, "3142");
     }
     machine.shell("useradd --home-dir /srv/person imirror");
-    refused(machine, install, "a user `imirror`");
+    assert_refused(machine, install, "a user `imirror`");
     machine.shell(
         "userdel imirror
          mkdir -p /etc/systemd/system/imirror.service.d
          printf '[Service]\nExecStartPre=/bin/false\n' > /etc/systemd/system/imirror.service.d/no.conf",
     );
-    refused(machine, install, "failed to start");
+    assert_refused(machine, install, "failed to start");
 }

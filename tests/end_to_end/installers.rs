@@ -8,31 +8,31 @@ use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 
-use super::site::site;
+use super::site::start_site;
 
-const TREE: &str = "/f/41/x86_64/os";
-const KERNEL: &str = "/f/41/x86_64/os/images/pxeboot/vmlinuz";
-const RAMDISK: &str = "/f/41/x86_64/os/images/pxeboot/initrd.img";
-const IMAGE: &str = "/f/41/x86_64/os/images/install.img";
-const TREEINFO: &str = "/f/41/x86_64/os/.treeinfo";
+const TREE_PATH: &str = "/f/41/x86_64/os";
+const KERNEL_PATH: &str = "/f/41/x86_64/os/images/pxeboot/vmlinuz";
+const RAMDISK_PATH: &str = "/f/41/x86_64/os/images/pxeboot/initrd.img";
+const IMAGE_PATH: &str = "/f/41/x86_64/os/images/install.img";
+const TREEINFO_PATH: &str = "/f/41/x86_64/os/.treeinfo";
 
 /// Publishes an installation tree and its checksum list. The file contents are derived from `seed`.
 fn publish(origin: &Origin, seed: u64) {
-    let files = [(KERNEL, 40_000), (RAMDISK, 900_000), (IMAGE, 3_000_000)];
+    let files = [(KERNEL_PATH, 40_000), (RAMDISK_PATH, 900_000), (IMAGE_PATH, 3_000_000)];
     let mut list = String::from("[checksums]\n");
     for (path, len) in files {
         let body = content(seed, len);
-        list += &format!("{} = sha256:{}\n", &path[TREE.len() + 1..], sha256(&body));
+        list += &format!("{} = sha256:{}\n", &path[TREE_PATH.len() + 1..], sha256(&body));
         origin.put(path, Page::new(body));
     }
-    origin.put(TREEINFO, Page::new(format!("{list}\n[general]\narch = x86_64\n").into_bytes()));
+    origin.put(TREEINFO_PATH, Page::new(format!("{list}\n[general]\narch = x86_64\n").into_bytes()));
 }
 
 fn get(node: &Node, origin: &Origin, path: &str) -> Response {
     node.get(&origin.url(path))
 }
 
-fn is(response: &Response, body: &[u8]) -> bool {
+fn has_body(response: &Response, body: &[u8]) -> bool {
     response.status == 200 && response.complete && response.body == body
 }
 
@@ -40,12 +40,14 @@ fn is(response: &Response, body: &[u8]) -> bool {
 fn thirty_machines_cost_the_uplink_one_download_of_each_file() {
     let origin = Origin::start();
     publish(&origin, 1);
-    let site = site(2, &origin);
+    let site = start_site(2, &origin);
     thread::scope(|scope| {
         for machine in 0..30 {
             let (node, origin) = (&site[machine % 2], &origin);
             scope.spawn(move || {
-                for (path, len) in [(KERNEL, 40_000), (RAMDISK, 900_000), (TREEINFO, 0), (IMAGE, 3_000_000)] {
+                for (path, len) in
+                    [(KERNEL_PATH, 40_000), (RAMDISK_PATH, 900_000), (TREEINFO_PATH, 0), (IMAGE_PATH, 3_000_000)]
+                {
                     let response = get(node, origin, path);
                     assert!(response.status == 200 && response.complete, "{path}: {}", response.status);
                     assert!(len == 0 || response.body == content(1, len), "{path}");
@@ -53,7 +55,7 @@ fn thirty_machines_cost_the_uplink_one_download_of_each_file() {
             });
         }
     });
-    for (path, len) in [(KERNEL, 40_000), (RAMDISK, 900_000), (IMAGE, 3_000_000)] {
+    for (path, len) in [(KERNEL_PATH, 40_000), (RAMDISK_PATH, 900_000), (IMAGE_PATH, 3_000_000)] {
         assert_eq!(origin.sent(path), len, "{path}");
     }
 }
@@ -64,16 +66,16 @@ fn tree_is_shared_across_mirrors_and_wrong_bytes_are_detected() {
     publish(&one, 1);
     publish(&two, 1);
     let node = Node::start(&[one.address(), two.address()], "");
-    assert!(is(&get(&node, &one, IMAGE), &content(1, 3_000_000)));
-    assert!(is(&get(&node, &two, IMAGE), &content(1, 3_000_000)));
-    assert_eq!(two.sent(IMAGE), 0, "it is here by its digest");
+    assert!(has_body(&get(&node, &one, IMAGE_PATH), &content(1, 3_000_000)));
+    assert!(has_body(&get(&node, &two, IMAGE_PATH), &content(1, 3_000_000)));
+    assert_eq!(two.sent(IMAGE_PATH), 0, "it is here by its digest");
 
     // One mirror has a damaged kernel, and only the node reads the checksum list.
-    one.put(KERNEL, Page::new(content(9, 40_000)));
+    one.put(KERNEL_PATH, Page::new(content(9, 40_000)));
     let mirrors = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", one.url("/f"), two.url("/f"));
     let node = Node::start(&[one.address(), two.address()], &mirrors);
-    assert!(is(&get(&node, &one, KERNEL), &content(1, 40_000)));
-    assert_eq!((one.sent(KERNEL), two.sent(KERNEL)), (40_000, 40_000));
+    assert!(has_body(&get(&node, &one, KERNEL_PATH), &content(1, 40_000)));
+    assert_eq!((one.sent(KERNEL_PATH), two.sent(KERNEL_PATH)), (40_000, 40_000));
 }
 
 #[test]
@@ -82,17 +84,17 @@ fn republished_tree_is_served_at_once() {
     let node = Node::start(&[origin.address()], "[freshness]\npackage = \"immutable\"\n");
     for seed in 1..=3 {
         publish(&origin, seed);
-        assert!(is(&get(&node, &origin, KERNEL), &content(seed, 40_000)), "{seed}");
-        assert!(is(&get(&node, &origin, RAMDISK), &content(seed, 900_000)), "{seed}");
+        assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(seed, 40_000)), "{seed}");
+        assert!(has_body(&get(&node, &origin, RAMDISK_PATH), &content(seed, 900_000)), "{seed}");
     }
     // Updates are also detected in a tree without a checksum list.
-    origin.remove(TREEINFO);
+    origin.remove(TREEINFO_PATH);
     for seed in 4..=6 {
-        origin.put(KERNEL, Page::new(content(seed, 40_000)));
-        assert!(is(&get(&node, &origin, KERNEL), &content(seed, 40_000)), "{seed}");
+        origin.put(KERNEL_PATH, Page::new(content(seed, 40_000)));
+        assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(seed, 40_000)), "{seed}");
     }
     origin.set_down(true);
-    assert!(is(&get(&node, &origin, KERNEL), &content(6, 40_000)), "what there is has to do");
+    assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(6, 40_000)), "what there is has to do");
 }
 
 #[test]
@@ -111,7 +113,7 @@ fn unreadable_or_wrong_checksum_list_blocks_no_download() {
         let node = Node::start(&[origin.address()], "");
         assert_eq!(get(&node, &origin, "/24.04/SHA256SUMS").body, list.as_bytes());
         for _ in 0..2 {
-            assert!(is(&get(&node, &origin, iso), &body), "{list:?}");
+            assert!(has_body(&get(&node, &origin, iso), &body), "{list:?}");
         }
         assert_eq!(origin.sent(iso), body.len());
     }
@@ -122,7 +124,7 @@ fn unreadable_or_wrong_checksum_list_blocks_no_download() {
     let node = Node::start(&[origin.address()], "");
     let _ = get(&node, &origin, iso);
     for _ in 0..2 {
-        assert!(is(&get(&node, &origin, iso), &body));
+        assert!(has_body(&get(&node, &origin, iso), &body));
     }
 }
 
@@ -132,7 +134,7 @@ fn ranges_are_served_before_the_download_completes() {
     publish(&origin, 1);
     let (node, image) = (Node::start(&[origin.address()], ""), content(1, 3_000_000));
     // Firmware requests the length and then the file. A loop device over HTTP requests individual blocks.
-    let head = node.request("HEAD", &origin.url(IMAGE), origin.address(), &[]);
+    let head = node.request("HEAD", &origin.url(IMAGE_PATH), origin.address(), &[]);
     assert_eq!((head.status, head.header("content-length")), (200, Some("3000000")));
     for (range, expected) in [
         ("bytes=0-1023", &image[..1024]),
@@ -140,14 +142,14 @@ fn ranges_are_served_before_the_download_completes() {
         ("bytes=-512", &image[2_999_488..]),
         ("bytes=1000000-", &image[1_000_000..]),
     ] {
-        let response = node.get_with(&origin.url(IMAGE), &[&format!("Range: {range}")]);
+        let response = node.get_with(&origin.url(IMAGE_PATH), &[&format!("Range: {range}")]);
         assert!(
             response.status == 206 && response.complete && response.body == expected,
             "{range}: {}",
             response.status
         );
     }
-    assert!(is(&get(&node, &origin, IMAGE), &image));
+    assert!(has_body(&get(&node, &origin, IMAGE_PATH), &image));
 }
 
 #[test]
@@ -180,7 +182,7 @@ fn non_installer_content_passes_through() {
         origin.put(path, Page::new(content(1, 1000)));
         for _ in 0..2 {
             let response = node.get_with(&origin.url(path), &["X-Mine: yes"]);
-            assert!(is(&response, &content(1, 1000)), "{path}");
+            assert!(has_body(&response, &content(1, 1000)), "{path}");
         }
         let seen = origin.requests(path);
         assert!(seen.len() == 2 && seen.iter().all(|seen| seen.headers.contains_key("x-mine")), "{path}");

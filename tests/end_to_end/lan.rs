@@ -11,7 +11,7 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
 /// Starts a TCP echo server on `host` and returns its address.
-fn echo(host: &Host) -> SocketAddr {
+fn start_echo_server(host: &Host) -> SocketAddr {
     let listener = host.listen();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -40,7 +40,7 @@ fn reaches(from: &Host, to: SocketAddr) -> bool {
 #[test]
 fn cut_link_blocks_traffic_until_it_is_restored() {
     let lan = Lan::new(3);
-    let server = echo(lan.host(0));
+    let server = start_echo_server(lan.host(0));
     let mut stream = lan.host(1).connect(server).unwrap();
     assert!(echoes(&mut stream, b"before"));
     assert!(reaches(lan.uplink(), server), "from where the bridge is");
@@ -63,7 +63,7 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
 #[test]
 fn rate_limit_applies_to_both_ends_of_a_link() {
     let lan = Lan::new(2);
-    let server = echo(lan.host(0));
+    let server = start_echo_server(lan.host(0));
     let mut stream = lan.host(1).connect(server).unwrap();
     lan.limit(0, "4mbit");
     assert!(echoes(&mut stream, &content(1, 600_000)));
@@ -79,7 +79,7 @@ fn rate_limit_applies_to_both_ends_of_a_link() {
 fn ipv6_only_lan_has_no_ipv4_addresses() {
     let lan = Lan::ipv6_only(2);
     assert_eq!(lan.host(1).address().to_string(), "fd77::2");
-    let server = echo(lan.host(0));
+    let server = start_echo_server(lan.host(0));
     assert!(echoes(&mut lan.host(1).connect(server).unwrap(), b"by IPv6"));
     let shown = lan.run_in(1, "ip").args(["-4", "addr", "show", "dev", "eth0"]).output().unwrap();
     assert!(shown.status.success() && shown.stdout.is_empty(), "{shown:?}");

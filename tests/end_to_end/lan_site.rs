@@ -14,55 +14,55 @@ use imirror_tests::origin::{Origin, Page};
 use crate::corrupt_peer::CorruptPeer;
 
 pub(crate) const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
-pub(crate) const RPM: &str = "/Packages/a-1-1.x86_64.rpm";
-pub(crate) const NAMES: [&str; 5] = ["lab1", "lab2", "lab3", "lab4", "lab5"];
+pub(crate) const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
+pub(crate) const NODE_NAMES: [&str; 5] = ["lab1", "lab2", "lab3", "lab4", "lab5"];
 
-pub(crate) fn start(lan: &Lan, place: usize, token: &str, more: &str) -> Node {
-    let mut node = Node::on(lan.host(place), NAMES[place], more).with_variable("IMIRROR_SITE_TOKEN", token);
+pub(crate) fn start_node(lan: &Lan, place: usize, token: &str, more: &str) -> Node {
+    let mut node = Node::on(lan.host(place), NODE_NAMES[place], more).with_variable("IMIRROR_SITE_TOKEN", token);
     node.run();
     node
 }
 
 /// Starts `nodes` nodes configured with only the token, and waits until they have discovered each other.
-pub(crate) fn site(lan: &Lan, nodes: usize) -> Vec<Node> {
-    let site: Vec<Node> = (0..nodes).map(|place| start(lan, place, TOKEN, "")).collect();
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == nodes));
+pub(crate) fn start_site(lan: &Lan, nodes: usize) -> Vec<Node> {
+    let site: Vec<Node> = (0..nodes).map(|place| start_node(lan, place, TOKEN, "")).collect();
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
     site
 }
 
-pub(crate) fn alive(node: &Node) -> usize {
+pub(crate) fn live_node_count(node: &Node) -> usize {
     let status = node.status();
     let nodes = status["site"]["nodes"].as_array().unwrap();
     nodes.iter().filter(|node| node["state"] == "alive").count()
 }
 
-pub(crate) fn knows(node: &Node, holder: &str, objects: u64) -> bool {
+pub(crate) fn sees_inventory(node: &Node, holder: &str, objects: u64) -> bool {
     let status = node.status();
     let nodes = status["site"]["nodes"].as_array().unwrap();
     nodes.iter().any(|node| node["name"] == holder && node["objects"] == objects)
 }
 
-pub(crate) fn origin(lan: &Lan) -> Origin {
+pub(crate) fn start_origin(lan: &Lan) -> Origin {
     Origin::start_on(lan.uplink().listen())
 }
 
-fn one_serves_what_another_has(site: &[Node], origin: &Origin) {
+fn assert_peer_hit(site: &[Node], origin: &Origin) {
     let body = content(1, 2_000_000);
-    origin.put(RPM, Page::new(body.clone()));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    let url = origin.url(RPM_PATH);
     assert!(site[0].get(&url).body == body);
     for node in &site[1..] {
-        node.wait_for(|| knows(node, NAMES[0], 1));
+        node.wait_for(|| sees_inventory(node, NODE_NAMES[0], 1));
         assert!(node.get(&url).body == body);
     }
-    assert_eq!((origin.requests(RPM).len(), origin.sent(RPM)), (1, body.len()));
+    assert_eq!((origin.requests(RPM_PATH).len(), origin.sent(RPM_PATH)), (1, body.len()));
 }
 
 #[test]
 fn nodes_configured_with_only_a_token_share_their_caches() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    one_serves_what_another_has(&site(&lan, 3), &origin);
+    let origin = start_origin(&lan);
+    assert_peer_hit(&start_site(&lan, 3), &origin);
 }
 
 #[test]
@@ -72,18 +72,18 @@ fn site_forms_with_only_ipv6_link_local_addresses() {
     let rules = "nft add table bridge local && nft add chain bridge local f '{ type filter hook forward priority 0; }' && \
                  nft add rule bridge local f ip6 saddr fd77::/16 drop";
     lan.shell(rules, &[]);
-    let origin = origin(&lan);
-    one_serves_what_another_has(&site(&lan, 2), &origin);
+    let origin = start_origin(&lan);
+    assert_peer_hit(&start_site(&lan, 2), &origin);
 }
 
 #[test]
 fn seeds_connect_nodes_without_multicast() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
+    let origin = start_origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let site: Vec<Node> = (0..3).map(|place| start(&lan, place, TOKEN, &seeds)).collect();
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == 3));
-    one_serves_what_another_has(&site, &origin);
+    let site: Vec<Node> = (0..3).map(|place| start_node(&lan, place, TOKEN, &seeds)).collect();
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
+    assert_peer_hit(&site, &origin);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn machine_behind_a_router_joins_with_the_printed_command() {
     let multicast = "nft add table bridge router && nft add chain bridge router f '{ type filter hook forward priority 0; }' && \
                      nft add rule bridge router f udp dport 5353 drop";
     lan.shell(multicast, &[]);
-    let first = start(&lan, 0, TOKEN, "");
+    let first = start_node(&lan, 0, TOKEN, "");
     let shown = String::from_utf8(first.command(&["site", "show"]).output().unwrap().stdout).unwrap();
     let line =
         shown.lines().find_map(|line| line.strip_prefix("To add another machine, run this on it: imirror ")).unwrap();
@@ -100,15 +100,16 @@ fn machine_behind_a_router_joins_with_the_printed_command() {
     let joined = second.command(&line.split(' ').collect::<Vec<_>>()).output().unwrap();
     assert!(joined.status.success(), "{joined:?}");
     second.run();
-    second.wait_for(|| alive(&second) == 2);
+    second.wait_for(|| live_node_count(&second) == 2);
 }
 
 #[test]
 fn two_sites_on_one_lan_do_not_mix() {
     let lan = Lan::new(4);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
-    let nodes: Vec<Node> = (0..4).map(|place| start(&lan, place, if place < 2 { TOKEN } else { &other }, "")).collect();
-    nodes.iter().for_each(|node| node.wait_for(|| alive(node) == 2));
+    let nodes: Vec<Node> =
+        (0..4).map(|place| start_node(&lan, place, if place < 2 { TOKEN } else { &other }, "")).collect();
+    nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     let id = |node: &Node| node.status()["site"]["id"].as_str().unwrap().to_owned();
     assert!(id(&nodes[0]) == id(&nodes[1]) && id(&nodes[2]) == id(&nodes[3]) && id(&nodes[0]) != id(&nodes[2]));
     // A node does not even try to connect to a node that announces another site.
@@ -116,7 +117,7 @@ fn two_sites_on_one_lan_do_not_mix() {
 }
 
 /// Returns the value of one of the node's metrics.
-fn counted(node: &Node, name: &str) -> u64 {
+fn counter_value(node: &Node, name: &str) -> u64 {
     let metrics = String::from_utf8(node.request("GET", "/-/metrics", &node.address(), &[]).body).unwrap();
     metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
 }
@@ -124,46 +125,46 @@ fn counted(node: &Node, name: &str) -> u64 {
 #[test]
 fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    let site = site(&lan, 2);
+    let origin = start_origin(&lan);
+    let site = start_site(&lan, 2);
     let other = imirror_protocol::token::Token::from_entropy([7; 20]).to_text();
     // The foreign node ignores announcements of another site, so it needs a seed to attempt a connection.
     let seeds = format!("[site]\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let stranger = start(&lan, 2, &other, &seeds);
-    site[0].wait_for(|| counted(&site[0], "imirror_handshakes_refused_total ") >= 3);
+    let stranger = start_node(&lan, 2, &other, &seeds);
+    site[0].wait_for(|| counter_value(&site[0], "imirror_handshakes_refused_total ") >= 3);
     assert_eq!(site[0].log().matches("was rejected because").count(), 1, "said once");
     // No content is shared with the foreign node in either direction.
-    one_serves_what_another_has(&site, &origin);
+    assert_peer_hit(&site, &origin);
     let body = content(1, 2_000_000);
-    assert!(stranger.get(&origin.url(RPM)).body == body);
-    assert_eq!(origin.sent(RPM), 2 * body.len());
+    assert!(stranger.get(&origin.url(RPM_PATH)).body == body);
+    assert_eq!(origin.sent(RPM_PATH), 2 * body.len());
     let (theirs, body) = ("/Packages/b-1-1.x86_64.rpm", content(2, 100_000));
     origin.put(theirs, Page::new(body.clone()));
     for node in [&stranger, &site[0], &site[1]] {
         assert!(node.get(&origin.url(theirs)).body == body);
     }
     assert_eq!(origin.sent(theirs), 2 * body.len());
-    assert_eq!([alive(&site[0]), alive(&site[1]), alive(&stranger)], [2, 2, 1]);
+    assert_eq!([live_node_count(&site[0]), live_node_count(&site[1]), live_node_count(&stranger)], [2, 2, 1]);
 }
 
 #[test]
 fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    let site = site(&lan, 2);
+    let origin = start_origin(&lan);
+    let site = start_site(&lan, 2);
     let body = content(1, 3_000_000);
-    origin.put(RPM, Page::new(body.clone()));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    let url = origin.url(RPM_PATH);
     let seed = format!("{}:3142", lan.host(0).address());
     let listen = (lan.host(2).address(), 3142).into();
     let _liar = lan.host(2).within(|| CorruptPeer::start(TOKEN, listen, &seed, &url, &body, 2_000_000));
-    site.iter().for_each(|node| node.wait_for(|| knows(node, "liar", 1)));
+    site.iter().for_each(|node| node.wait_for(|| sees_inventory(node, "liar", 1)));
     // The client runs on a different host from the node.
     let response = fetch(&lan, (lan.host(0).address(), 3142).into(), &url).unwrap();
     assert!(response.complete && response.body == body);
-    assert_eq!(origin.requests(RPM).len(), 1, "the rest came from upstream, in the same answer");
+    assert_eq!(origin.requests(RPM_PATH).len(), 1, "the rest came from upstream, in the same answer");
     site[0].wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
-    assert_eq!(counted(&site[0], "imirror_misbehaved_total "), 1);
+    assert_eq!(counter_value(&site[0], "imirror_misbehaved_total "), 1);
     assert!(site[1].get(&url).body == body);
     let said = |node: &Node| node.log().matches("a peer violated the protocol").count();
     assert!(said(&site[0]) == 1 && said(&site[1]) <= 1);
@@ -172,13 +173,13 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
 #[test]
 fn a_source_that_is_cut_off_in_mid_stream_is_replaced_and_comes_back() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    let site = site(&lan, 3);
+    let origin = start_origin(&lan);
+    let site = start_site(&lan, 3);
     let body = content(1, 1_000_000).repeat(30);
-    origin.put(RPM, Page::new(content(1, 1_000_000)).times(30));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(content(1, 1_000_000)).times(30));
+    let url = origin.url(RPM_PATH);
     assert!(site[0].get(&url).body == body);
-    site[1].wait_for(|| knows(&site[1], NAMES[0], 1));
+    site[1].wait_for(|| sees_inventory(&site[1], NODE_NAMES[0], 1));
     // Limit the rate so that the transfer is still running when the link is cut.
     lan.limit(0, "40mbit");
     let mut client = Connection::over(lan.host(1).connect((lan.host(1).address(), 3142).into()).unwrap());
@@ -187,21 +188,21 @@ fn a_source_that_is_cut_off_in_mid_stream_is_replaced_and_comes_back() {
     assert!(client.read_head().is_some() && client.read(1_000_000) == body[..1_000_000]);
     lan.cut(0);
     assert!(client.read(29_000_000) == body[1_000_000..]);
-    let fetched = origin.sent(RPM);
+    let fetched = origin.sent(RPM_PATH);
     assert!(fetched > body.len() && fetched < 2 * body.len(), "the rest came from upstream: {fetched}");
-    site[1].wait_for(|| alive(&site[1]) == 2);
+    site[1].wait_for(|| live_node_count(&site[1]) == 2);
     lan.heal(0);
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == 3));
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
 }
 
 #[test]
 fn five_nodes_share_one_fetch_over_a_slow_uplink() {
     let lan = Lan::new(5);
-    let origin = origin(&lan);
-    let site = site(&lan, 5);
+    let origin = start_origin(&lan);
+    let site = start_site(&lan, 5);
     let body = content(1, 4_000_000);
-    origin.put(RPM, Page::new(body.clone()));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    let url = origin.url(RPM_PATH);
     // Downloads run at 16 Mbit/s.
     (0..5).for_each(|place| lan.limit(place, "16mbit"));
     std::thread::scope(|scope| {
@@ -210,22 +211,22 @@ fn five_nodes_share_one_fetch_over_a_slow_uplink() {
             scope.spawn(move || assert!(node.get(url).body == *body, "client {client}"));
         }
     });
-    let (requests, sent) = (origin.requests(RPM).len(), origin.sent(RPM));
+    let (requests, sent) = (origin.requests(RPM_PATH).len(), origin.sent(RPM_PATH));
     assert!(requests == 1 && sent == body.len(), "{requests} requests, {sent} bytes");
 }
 
 #[test]
 fn popular_object_survives_the_loss_of_its_first_holder() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    let mut site = site(&lan, 3);
+    let origin = start_origin(&lan);
+    let mut site = start_site(&lan, 3);
     let body = content(1, 300_000);
-    origin.put(RPM, Page::new(body.clone()));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    let url = origin.url(RPM_PATH);
     for _ in 0..20 {
         assert!(site[0].get(&url).body == body);
     }
-    site[2].wait_for(|| knows(&site[2], NAMES[1], 1) || knows(&site[2], NAMES[2], 1));
+    site[2].wait_for(|| sees_inventory(&site[2], NODE_NAMES[1], 1) || sees_inventory(&site[2], NODE_NAMES[2], 1));
     site[0].kill();
     origin.set_down(true);
     assert!(site[1].get(&url).body == body && site[2].get(&url).body == body);
@@ -234,8 +235,8 @@ fn popular_object_survives_the_loss_of_its_first_holder() {
 #[test]
 fn a_drained_node_leaves_nothing_behind() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    let mut site = site(&lan, 3);
+    let origin = start_origin(&lan);
+    let mut site = start_site(&lan, 3);
     let body = |n| content(n, 200_000 + n as usize);
     let path = |n| format!("/Packages/p{n}-1-1.x86_64.rpm");
     for n in 0..20 {
@@ -261,8 +262,8 @@ fn a_drained_node_leaves_nothing_behind() {
 #[test]
 fn a_rolling_restart_under_load_costs_no_client_an_error() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    let mut site = site(&lan, 3);
+    let origin = start_origin(&lan);
+    let mut site = start_site(&lan, 3);
     let paths: Vec<String> = (0..40).map(|n| format!("/Packages/p{n}-1-1.x86_64.rpm")).collect();
     let body = |n: usize| content(n as u64, 100_000 + n);
     paths.iter().enumerate().for_each(|(n, path)| origin.put(path, Page::new(body(n))));
@@ -296,7 +297,7 @@ fn a_rolling_restart_under_load_costs_no_client_an_error() {
             site[place].wait_for(|| done.load(Ordering::Relaxed) > before + 20);
             site[place].stop();
             site[place].run();
-            site.iter().for_each(|node| node.wait_for(|| alive(node) == 3));
+            site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
         }
         over.store(true, Ordering::Relaxed);
     });
@@ -327,9 +328,9 @@ fn renumbered(more: &[&str; 3]) {
         "for h in h1 h2 h3; do ip netns exec $h sh -c 'echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6'; done",
         &[],
     );
-    let origin = origin(&lan);
-    let mut site: Vec<Node> = (0..3).map(|place| start(&lan, place, TOKEN, more[place])).collect();
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == 3));
+    let origin = start_origin(&lan);
+    let mut site: Vec<Node> = (0..3).map(|place| start_node(&lan, place, TOKEN, more[place])).collect();
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
     renumber(&lan, &mut site[1]);
     let is_there = |node: &Node| {
         let status = node.status();
@@ -337,7 +338,7 @@ fn renumbered(more: &[&str; 3]) {
         nodes.iter().any(|node| node["address"] == "10.77.0.99:3142" && node["state"] == "alive")
     };
     for node in [&site[0], &site[2]] {
-        node.wait_for(|| is_there(node) && alive(node) == 3);
+        node.wait_for(|| is_there(node) && live_node_count(node) == 3);
     }
     // The node was unreachable and considered its peers dead. Some requests go upstream until all nodes have recovered.
     let tries = AtomicUsize::new(0);
@@ -369,20 +370,20 @@ fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
     let rules = "nft add table bridge noudp && nft add chain bridge noudp f '{ type filter hook forward priority 0; }' && \
                  nft add rule bridge noudp f meta l4proto udp drop";
     lan.shell(rules, &[]);
-    let origin = origin(&lan);
+    let origin = start_origin(&lan);
     let seeds = format!("[site]\nmdns = false\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
-    let site: Vec<Node> = (0..2).map(|place| start(&lan, place, TOKEN, &seeds)).collect();
+    let site: Vec<Node> = (0..2).map(|place| start_node(&lan, place, TOKEN, &seeds)).collect();
     site[1].wait_for_log("responds over TCP but not over UDP");
-    let url = origin.url(RPM);
-    origin.put(RPM, Page::new(content(1, 500_000)));
+    let url = origin.url(RPM_PATH);
+    origin.put(RPM_PATH, Page::new(content(1, 500_000)));
     for node in &site {
         let response = node.get(&url);
         assert!(
             response.body == content(1, 500_000) && response.header("cache-status").unwrap().contains("fwd=uri-miss")
         );
-        assert_eq!(alive(node), 1);
+        assert_eq!(live_node_count(node), 1);
     }
-    assert_eq!(origin.requests(RPM).len(), 2, "each by itself");
+    assert_eq!(origin.requests(RPM_PATH).len(), 2, "each by itself");
     assert_eq!(site[1].log().matches("responds over TCP but not over UDP").count(), 1, "said once");
     let examined = site[1].command(&["doctor"]).output().unwrap();
     let output = String::from_utf8_lossy(&examined.stdout).into_owned();

@@ -9,28 +9,28 @@ use imirror_tests::origin::{Origin, Page};
 const MEMORY_MAX_MIB: u64 = 48;
 
 /// This size is deliberately not a multiple of any block size that the node uses.
-const PIECE: usize = 1_000_003;
+const CHUNK_BYTES: usize = 1_000_003;
 
 #[test]
 fn memory_is_flat_whatever_the_length_of_an_object() {
-    const PIECES: usize = 500;
+    const CHUNK_COUNT: usize = 500;
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
-    let piece = content(1, PIECE);
-    origin.put("/image_1.deb", Page::new(piece.clone()).times(PIECES));
+    let piece = content(1, CHUNK_BYTES);
+    origin.put("/image_1.deb", Page::new(piece.clone()).times(CHUNK_COUNT));
 
     // The client reads nothing until the node has downloaded the whole file.
     let mut client = send_request(&node, &origin.url("/image_1.deb"));
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
-    while origin.sent("/image_1.deb") < PIECES * PIECE {
-        assert_flat(&node);
+    while origin.sent("/image_1.deb") < CHUNK_COUNT * CHUNK_BYTES {
+        assert_memory_bounded(&node);
         assert!(std::time::Instant::now() < deadline, "the download waits for the client");
         std::thread::yield_now();
     }
     let read = |node: &Node, client: &mut Connection| {
-        for i in 0..PIECES {
-            assert!(client.read(PIECE) == piece, "piece {i}");
-            assert_flat(node);
+        for i in 0..CHUNK_COUNT {
+            assert!(client.read(CHUNK_BYTES) == piece, "piece {i}");
+            assert_memory_bounded(node);
         }
         assert!(client.read(1).is_empty(), "the end");
     };
@@ -40,24 +40,24 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
     node.stop();
     node.run();
     read(&node, &mut send_request(&node, &origin.url("/image_1.deb")));
-    assert_eq!(origin.sent("/image_1.deb"), PIECES * PIECE);
+    assert_eq!(origin.sent("/image_1.deb"), CHUNK_COUNT * CHUNK_BYTES);
 }
 
 #[test]
 fn memory_does_not_grow_with_the_number_of_objects() {
-    const OBJECTS: usize = 300;
+    const OBJECT_COUNT: usize = 300;
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     // These objects are too large for the memory cache.
     let body = content(1, 300_000);
     let mut client = Connection::open(&node.address());
-    for i in 0..OBJECTS {
+    for i in 0..OBJECT_COUNT {
         let path = format!("/p{i}_1.deb");
         origin.put(&path, Page::new(body.clone()));
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
         assert!(client.read_response(false).unwrap().body == body, "{path}");
         origin.remove(&path);
-        assert_flat(&node);
+        assert_memory_bounded(&node);
     }
 }
 
@@ -69,7 +69,7 @@ fn send_request(node: &Node, url: &str) -> Connection {
     client
 }
 
-fn assert_flat(node: &Node) {
+fn assert_memory_bounded(node: &Node) {
     let anonymous = node.memory("RssAnon");
     assert!(anonymous < MEMORY_MAX_MIB, "{anonymous} MiB");
 }

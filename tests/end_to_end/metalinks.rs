@@ -5,7 +5,7 @@ use imirror_tests::http::{Response, request};
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-const LIST: &str = "/metalink?repo=lab&arch=x86_64";
+const METALINK_PATH: &str = "/metalink?repo=lab&arch=x86_64";
 
 fn metalink(bases: &[String]) -> Page {
     let url = |base: &String| format!("<url protocol=\"http\" preference=\"90\">{base}/repodata/repomd.xml</url>\n");
@@ -32,13 +32,13 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     let (lists, second, third) = (Origin::start(), Origin::start(), Origin::start());
     let dead = free_port().to_string();
     let allow = [lists.address(), second.address(), third.address(), &dead];
-    let more = format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(LIST));
+    let more = format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(METALINK_PATH));
     let (gone, two, three) = (format!("http://{dead}/one"), second.url("/two"), third.url("/three"));
-    lists.put(LIST, metalink(&[gone.clone(), two.clone()]));
+    lists.put(METALINK_PATH, metalink(&[gone.clone(), two.clone()]));
     let mut node = Node::start(&allow, &more);
     assert_eq!(mirrors(&node), [gone.as_str(), two.as_str()]);
     let screen = node.command(&["status"]).output().unwrap();
-    let line = format!("2 mirrors listed by {}", lists.url(LIST));
+    let line = format!("2 mirrors listed by {}", lists.url(METALINK_PATH));
     assert!(String::from_utf8_lossy(&screen.stdout).contains(&line), "{screen:?}");
 
     // The first mirror is down.
@@ -51,7 +51,7 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     assert_eq!(second.sent("a.rpm"), body.len());
 
     // A new metalink takes effect without a restart, and cached objects remain available.
-    lists.put(LIST, metalink(std::slice::from_ref(&three)));
+    lists.put(METALINK_PATH, metalink(std::slice::from_ref(&three)));
     node.signal("-HUP");
     node.wait_for(|| mirrors(&node) == [three.as_str()]);
     third.put("/three/a.rpm", Page::new(body.clone()));
@@ -66,11 +66,11 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
     assert_eq!(third.sent("a.rpm"), body.len());
 
     // An invalid or unavailable metalink leaves the current mirrors in place.
-    lists.put(LIST, Page::new(b"<html>Log in</html>".to_vec()));
+    lists.put(METALINK_PATH, Page::new(b"<html>Log in</html>".to_vec()));
     node.signal("-HUP");
     node.wait_for_log("the list contains no HTTP or HTTPS repository mirror");
     assert_eq!(mirrors(&node), [three.as_str()]);
-    lists.put(LIST, metalink(&[two]).with_misbehaviour(Misbehaviour::Status(503)));
+    lists.put(METALINK_PATH, metalink(&[two]).with_misbehaviour(Misbehaviour::Status(503)));
     node.stop();
     node.run();
     assert_eq!(mirrors(&node), [three.as_str()]);
@@ -81,11 +81,11 @@ fn metalink_mirrors_fail_over_and_the_metalink_is_refreshed() {
 #[test]
 fn repository_without_a_mirror_list_is_reported() {
     let lists = Origin::start();
-    lists.put(LIST, Page::new(vec![b' '; 32 << 20]));
-    let node = Node::start(&[lists.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(LIST)));
+    lists.put(METALINK_PATH, Page::new(vec![b' '; 32 << 20]));
+    let node = Node::start(&[lists.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", lists.url(METALINK_PATH)));
     let refused = get(&node, "/lab/a.rpm");
     let text = String::from_utf8(refused.body).unwrap();
     assert_eq!(refused.status, 502, "{text}");
     assert!(text.contains("[repos.lab]") && text.contains("more than 1048576 bytes"), "{text}");
-    assert!(lists.sent(LIST) < 16 << 20, "it is read to its end");
+    assert!(lists.sent(METALINK_PATH) < 16 << 20, "it is read to its end");
 }

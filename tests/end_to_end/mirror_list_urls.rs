@@ -6,14 +6,14 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use crate::clients::{dnf_has, dnf_install, rpm_repository, run};
-use crate::repositories::{pool, publish, update};
+use crate::clients::{dnf_has, dnf_install, rpm_repository, run_command};
+use crate::repositories::{fetch_metadata, pool_path, publish};
 
 const QUERY: &str = "?repo=lab&arch=x86_64";
-const ROOT: &str = "/repodata/repomd.xml";
+const REPOMD_PATH: &str = "/repodata/repomd.xml";
 
 /// Returns the path on the node for `file` in the repository described by the mirror list `list`.
-fn at(lists: &Origin, list: &str, file: &str) -> String {
+fn url_through_list(lists: &Origin, list: &str, file: &str) -> String {
     format!("/-/list/http/{}{list}/-{file}{QUERY}", lists.address())
 }
 
@@ -29,7 +29,7 @@ fn metalink(versions: &[&[u8]], mirrors: &[String]) -> Page {
     };
     let older: String =
         versions[1..].iter().map(|it| format!("<mm0:alternate>{}</mm0:alternate>", version(it))).collect();
-    let url = |mirror: &String| format!("<url protocol=\"http\" preference=\"90\">{mirror}{ROOT}</url>\n");
+    let url = |mirror: &String| format!("<url protocol=\"http\" preference=\"90\">{mirror}{REPOMD_PATH}</url>\n");
     let urls: String = mirrors.iter().map(url).collect();
     let text = format!(
         "<?xml version=\"1.0\"?>\n<metalink version=\"3.0\" xmlns:mm0=\"http://example.org/\"><files><file name=\"repomd.xml\">\n\
@@ -46,7 +46,7 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     let mirrors = [one.url("/pub/lab"), two.url("/lab")];
     let lines = format!("# repo = lab\n{}/\n{}/\n", mirrors[0], mirrors[1]);
     lists.put(&format!("/mirrorlist{QUERY}"), Page::new(lines.into_bytes()));
-    let shown = get(&node, &at(&lists, "/mirrorlist", "/"));
+    let shown = get(&node, &url_through_list(&lists, "/mirrorlist", "/"));
     assert_eq!(String::from_utf8(shown.body).unwrap(), format!("{}\n{}\n", mirrors[0], mirrors[1]));
     assert!(shown.headers.iter().any(|(name, value)| name == "content-type" && value.starts_with("text/plain")));
 
@@ -54,17 +54,18 @@ fn mirror_list_url_serves_files_from_its_mirrors() {
     let body = content(1, 100_000);
     two.put("/lab/a-1-1.noarch.rpm", Page::new(body.clone()));
     for path in ["/a-1-1.noarch.rpm", "//a-1-1.noarch.rpm"] {
-        assert!(get(&node, &at(&lists, "/mirrorlist", path)).body == body, "{path}");
+        assert!(get(&node, &url_through_list(&lists, "/mirrorlist", path)).body == body, "{path}");
     }
-    let head = request(&node.address(), "HEAD", &at(&lists, "/mirrorlist", "/a-1-1.noarch.rpm"), "any", &[]);
+    let head =
+        request(&node.address(), "HEAD", &url_through_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm"), "any", &[]);
     assert_eq!((head.status, head.header("content-length")), (200, Some("100000")));
     assert_eq!(two.sent(".rpm"), body.len());
     assert_eq!(lists.requests(&format!("/mirrorlist{QUERY}")).len(), 1);
 
     let ask = |method: &str, path: &str| request(&node.address(), method, path, "any", &[]).status;
-    assert_eq!(ask("POST", &at(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
+    assert_eq!(ask("POST", &url_through_list(&lists, "/mirrorlist", "/a-1-1.noarch.rpm")), 405);
     assert_eq!(ask("GET", "/-/list/http/example.org/mirrorlist"), 400);
-    let none = get(&node, &at(&lists, "/nothing", ROOT));
+    let none = get(&node, &url_through_list(&lists, "/nothing", REPOMD_PATH));
     let text = String::from_utf8(none.body).unwrap();
     assert!(none.status == 502 && text.contains("/nothing") && text.contains("404"), "{text}");
 }
@@ -77,8 +78,9 @@ fn only_metadata_permitted_by_the_metalink_is_served() {
     let list = format!("/metalink{QUERY}");
     let roots: Vec<Vec<u8>> = ["wrong", "first", "second", "third 3"].map(|text| text.as_bytes().to_vec()).to_vec();
     let [wrong, first, second, third] = &roots[..] else { unreachable!() };
-    let root = |node: &Node| String::from_utf8(get(node, &at(&lists, "/metalink", ROOT)).body).unwrap();
-    let file = format!("/lab{ROOT}");
+    let root =
+        |node: &Node| String::from_utf8(get(node, &url_through_list(&lists, "/metalink", REPOMD_PATH)).body).unwrap();
+    let file = format!("/lab{REPOMD_PATH}");
     let put = |origin: &Origin, root: &Vec<u8>| origin.put(&file, Page::new(root.clone()));
 
     // The preferred mirror serves wrong content of the same length.
@@ -116,11 +118,11 @@ fn dnf_downloads_through_a_metalink() {
     let root = std::fs::read(tree.path().join("repo/repodata/repomd.xml")).unwrap();
     lists.put(&format!("/metalink{QUERY}"), metalink(&[&root], &[one.url(""), two.url("")]));
     let node = Node::start(&[lists.address(), one.address(), two.address()], "");
-    let by_list = format!("baseurl=http://{}{}", node.address(), at(&lists, "/metalink", "/"));
+    let by_list = format!("baseurl=http://{}{}", node.address(), url_through_list(&lists, "/metalink", "/"));
     let by_mirror = format!("baseurl=http://{}/{}", node.address(), two.address());
     for line in [&by_list, &by_list, &by_mirror] {
         let dir = TempDir::new().unwrap();
-        run(&mut dnf_install(line, dir.path()));
+        run_command(&mut dnf_install(line, dir.path()));
         assert!(dnf_has(dir.path()) == package, "{line}");
     }
     assert_eq!(one.sent(".rpm") + two.sent(".rpm"), package.len(), "it is one object");
@@ -131,12 +133,13 @@ fn a_distribution_still_counts_its_machines() {
     let (lists, mirror) = (Origin::start(), Origin::start());
     let mut node = Node::start(&[lists.address(), mirror.address()], "");
     lists.put(&format!("/metalink{QUERY}"), metalink(&[b"root"], &[mirror.url("/lab")]));
-    mirror.put(&format!("/lab{ROOT}"), Page::new(b"root".to_vec()));
+    mirror.put(&format!("/lab{REPOMD_PATH}"), Page::new(b"root".to_vec()));
     let counted = || lists.requests(&format!("/metalink{QUERY}&countme=1"));
     let agent = "libdnf (Fedora Linux 43; generic; Linux.x86_64)";
     let ask = |node: &Node, agent: &str| {
         let headers = [format!("User-Agent: {agent}")];
-        let response = request(&node.address(), "GET", &at(&lists, "/metalink", ROOT), "any", &[&headers[0]]);
+        let response =
+            request(&node.address(), "GET", &url_through_list(&lists, "/metalink", REPOMD_PATH), "any", &[&headers[0]]);
         assert_eq!(response.body, b"root");
     };
     ask(&node, "curl/8.15.0");
@@ -163,17 +166,17 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
     let (list, rpm) = (list.as_str(), rpm.as_str());
     // Each row is a sequence of requests, given as pairs of file and mirror.
     for order in [
-        [(ROOT, 0), (list, 1), (rpm, 1), (rpm, 0)],
-        [(ROOT, 0), (list, 1), (rpm, 0), (rpm, 1)],
+        [(REPOMD_PATH, 0), (list, 1), (rpm, 1), (rpm, 0)],
+        [(REPOMD_PATH, 0), (list, 1), (rpm, 0), (rpm, 1)],
         // The package index is already cached when it is requested from the second mirror.
-        [(ROOT, 0), (list, 0), (list, 1), (rpm, 1)],
+        [(REPOMD_PATH, 0), (list, 0), (list, 1), (rpm, 1)],
         // The package index is requested before the top-level metadata.
-        [(list, 1), (ROOT, 0), (rpm, 0), (rpm, 1)],
+        [(list, 1), (REPOMD_PATH, 0), (rpm, 0), (rpm, 1)],
         // The package is requested before the top-level metadata.
-        [(rpm, 1), (ROOT, 0), (list, 1), (rpm, 0)],
-        [(ROOT, 0), (rpm, 1), (list, 1), (rpm, 0)],
+        [(rpm, 1), (REPOMD_PATH, 0), (list, 1), (rpm, 0)],
+        [(REPOMD_PATH, 0), (rpm, 1), (list, 1), (rpm, 0)],
         // Packages can also come from a mirror that served no package index.
-        [(ROOT, 0), (list, 1), (rpm, 0), (rpm, 2)],
+        [(REPOMD_PATH, 0), (list, 1), (rpm, 0), (rpm, 2)],
     ] {
         let mirrors = [(); 3].map(|()| Origin::start());
         mirrors.iter().for_each(|mirror| mirror.put_tree(&repository));
@@ -198,7 +201,7 @@ fn package_from_an_unknown_mirror_is_identified_by_content() {
     one.put_tree(&repository);
     two.put_tree(&repository);
     let node = Node::start(&[one.address(), two.address(), other.address()], "");
-    for path in [ROOT, &list] {
+    for path in [REPOMD_PATH, &list] {
         assert_eq!(node.get(&one.url(path)).status, 200);
     }
     node.wait_for(|| node.status()["repos"].to_string().contains("\"lists\":1"));
@@ -224,9 +227,12 @@ fn a_package_of_an_unknown_mirror_is_as_new_as_the_clients_metadata() {
     for day in 1..4 {
         let body = content(u64::from(day), 50_000);
         publish(&one, day, &[("hello", &body)]);
-        two.put(&pool("hello"), Page::new(body.clone()).without_validators().with_header("Cache-Control: max-age=600"));
-        update(&node, &one);
-        assert!(node.get(&two.url(&pool("hello"))).body == body, "day {day}");
+        two.put(
+            &pool_path("hello"),
+            Page::new(body.clone()).without_validators().with_header("Cache-Control: max-age=600"),
+        );
+        fetch_metadata(&node, &one);
+        assert!(node.get(&two.url(&pool_path("hello"))).body == body, "day {day}");
     }
 }
 

@@ -9,7 +9,7 @@ use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
 use imirror_tests::sha256;
 
-fn deployed(name: &str) -> PathBuf {
+fn deploy_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy").join(name)
 }
 
@@ -109,7 +109,7 @@ fn deployment_files_use_only_existing_metrics() {
     let there: BTreeSet<_> = there.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     for (file, least) in [("grafana/imirror.json", 12), ("prometheus/alerts.yml", 9), ("prometheus/alerts_test.yml", 4)]
     {
-        let named = metrics_in(&std::fs::read_to_string(deployed(file)).unwrap());
+        let named = metrics_in(&std::fs::read_to_string(deploy_file(file)).unwrap());
         assert!(named.len() >= least, "{file}: {named:?}");
         for name in named {
             assert!(there.contains(name.as_str()), "{file} names {name}");
@@ -119,10 +119,10 @@ fn deployment_files_use_only_existing_metrics() {
 
 #[test]
 fn documented_prometheus_configuration_is_valid() {
-    let guide = std::fs::read_to_string(deployed("../docs/operating.md")).unwrap();
+    let guide = std::fs::read_to_string(deploy_file("../docs/operating.md")).unwrap();
     let text = guide.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("a configuration");
     let dir = tempfile::tempdir().unwrap();
-    std::fs::copy(deployed("prometheus/alerts.yml"), dir.path().join("alerts.yml")).unwrap();
+    std::fs::copy(deploy_file("prometheus/alerts.yml"), dir.path().join("alerts.yml")).unwrap();
     let file = dir.path().join("prometheus.yml");
     std::fs::write(&file, text).unwrap();
     let output = promtool(&["check", "config", file.to_str().unwrap()], b"");
@@ -131,16 +131,16 @@ fn documented_prometheus_configuration_is_valid() {
 
 #[test]
 fn alert_rules_pass_their_tests() {
-    let rules = deployed("prometheus/alerts.yml");
+    let rules = deploy_file("prometheus/alerts.yml");
     let checked = promtool(&["check", "rules", rules.to_str().unwrap()], b"");
     assert!(checked.contains("rules found"), "{checked}");
-    let tested = promtool(&["test", "rules", deployed("prometheus/alerts_test.yml").to_str().unwrap()], b"");
+    let tested = promtool(&["test", "rules", deploy_file("prometheus/alerts_test.yml").to_str().unwrap()], b"");
     assert!(tested.contains("SUCCESS"), "{tested}");
 }
 
 #[test]
 fn grafana_dashboard_is_valid() {
-    let text = std::fs::read_to_string(deployed("grafana/imirror.json")).unwrap();
+    let text = std::fs::read_to_string(deploy_file("grafana/imirror.json")).unwrap();
     let dashboard: serde_json::Value = serde_json::from_str(&text).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
     let ids: BTreeSet<u64> = panels.iter().map(|panel| panel["id"].as_u64().unwrap()).collect();

@@ -8,10 +8,10 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
 use crate::corrupt_peer::CorruptPeer;
-use crate::lan_site::{NAMES, RPM, TOKEN, alive, knows, origin, start};
+use crate::lan_site::{NODE_NAMES, RPM_PATH, TOKEN, live_node_count, sees_inventory, start_node, start_origin};
 
 const RATE: &str = "10mbit";
-const SIZE: usize = 10_000_000;
+const FILE_BYTES: usize = 10_000_000;
 
 /// Two nodes on slow links hold an object that a third node does not have.
 struct Fixture {
@@ -26,31 +26,31 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn of_two_nodes() -> Self {
+    fn with_two_nodes() -> Self {
         let (lan, origin, url, body) = Self::begin();
         // Partition the two nodes, so that each fetches its own copy.
         lan.partition(&[0], &[1]);
-        let mut site: Vec<Node> = (0..2).map(|place| start(&lan, place, TOKEN, "")).collect();
+        let mut site: Vec<Node> = (0..2).map(|place| start_node(&lan, place, TOKEN, "")).collect();
         assert!(site.iter().all(|node| node.get(&url).body == body));
         lan.remove_partitions();
-        site.push(start(&lan, 2, TOKEN, ""));
-        site.iter().for_each(|node| node.wait_for(|| alive(node) == 3));
-        site[2].wait_for(|| NAMES[..2].iter().all(|name| knows(&site[2], name, 1)));
+        site.push(start_node(&lan, 2, TOKEN, ""));
+        site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
+        site[2].wait_for(|| NODE_NAMES[..2].iter().all(|name| sees_inventory(&site[2], name, 1)));
         Self::slow(lan, origin, url, body, site)
     }
 
     fn begin() -> (Lan, Origin, String, Vec<u8>) {
         let lan = Lan::new(3);
-        let origin = origin(&lan);
-        let body = content(1, SIZE);
-        origin.put(RPM, Page::new(body.clone()));
-        let url = origin.url(RPM);
+        let origin = start_origin(&lan);
+        let body = content(1, FILE_BYTES);
+        origin.put(RPM_PATH, Page::new(body.clone()));
+        let url = origin.url(RPM_PATH);
         (lan, origin, url, body)
     }
 
     fn slow(lan: Lan, origin: Origin, url: String, body: Vec<u8>, site: Vec<Node>) -> Self {
         [0, 1].iter().for_each(|place| lan.limit(*place, RATE));
-        let fetched = origin.requests(RPM).len();
+        let fetched = origin.requests(RPM_PATH).len();
         let before = [0, 1].map(|place| lan.sent_by(place));
         Self { site, origin, lan, url, body, before, fetched }
     }
@@ -62,7 +62,7 @@ impl Fixture {
         let authority = self.url.split('/').nth(2).unwrap();
         client.send(&format!("GET {} HTTP/1.1\r\nHost: {authority}\r\n\r\n", self.url));
         assert!(client.read_head().is_some() && client.read(100_000) == self.body[..100_000]);
-        self.requester().wait_for(|| self.sent().iter().all(|sent| *sent > 1_000_000));
+        self.requester().wait_for(|| self.bytes_sent_by_holders().iter().all(|sent| *sent > 1_000_000));
         client
     }
 
@@ -70,37 +70,37 @@ impl Fixture {
         self.site.last().unwrap()
     }
 
-    fn sent(&self) -> [u64; 2] {
+    fn bytes_sent_by_holders(&self) -> [u64; 2] {
         [0, 1].map(|place| self.lan.sent_by(place) - self.before[place])
     }
 
     /// Asserts that the client receives the rest of the object, with no upstream request and little duplicate transfer.
     fn assert_succeeds(&self, mut client: Connection) {
-        assert!(client.read(SIZE - 100_000) == self.body[100_000..]);
-        assert_eq!(self.origin.requests(RPM).len(), self.fetched);
+        assert!(client.read(FILE_BYTES - 100_000) == self.body[100_000..]);
+        assert_eq!(self.origin.requests(RPM_PATH).len(), self.fetched);
         let received = self.requester().status()["traffic"]["bytes_from_peers"].as_u64().unwrap();
-        let size = SIZE as u64;
+        let size = FILE_BYTES as u64;
         assert!((size..=size * 105 / 100).contains(&received), "{received} bytes for {size}");
         // The margin covers packet headers and data that was in flight from a failed peer.
-        let sent: u64 = self.sent().iter().sum();
-        assert!(sent < size * 115 / 100, "{:?} for {size}", self.sent());
+        let sent: u64 = self.bytes_sent_by_holders().iter().sum();
+        assert!(sent < size * 115 / 100, "{:?} for {size}", self.bytes_sent_by_holders());
     }
 }
 
 #[test]
 fn two_slow_peers_each_send_half() {
-    let scene = Fixture::of_two_nodes();
+    let scene = Fixture::with_two_nodes();
     let client = scene.client();
     scene.assert_succeeds(client);
-    let sent = scene.sent();
+    let sent = scene.bytes_sent_by_holders();
     // Equal shares on both links halve the download time. Packet headers add about 5%.
-    assert!(sent.iter().sum::<u64>() < SIZE as u64 * 110 / 100, "{sent:?}");
-    assert!(sent.iter().all(|sent| *sent > SIZE as u64 * 2 / 5), "{sent:?}");
+    assert!(sent.iter().sum::<u64>() < FILE_BYTES as u64 * 110 / 100, "{sent:?}");
+    assert!(sent.iter().all(|sent| *sent > FILE_BYTES as u64 * 2 / 5), "{sent:?}");
 }
 
 #[test]
 fn frozen_peer_is_replaced() {
-    let mut scene = Fixture::of_two_nodes();
+    let mut scene = Fixture::with_two_nodes();
     let client = scene.client();
     scene.site[0].signal("-STOP");
     scene.assert_succeeds(client);
@@ -109,7 +109,7 @@ fn frozen_peer_is_replaced() {
 
 #[test]
 fn dead_peer_is_replaced() {
-    let mut scene = Fixture::of_two_nodes();
+    let mut scene = Fixture::with_two_nodes();
     let client = scene.client();
     scene.site[1].kill();
     scene.assert_succeeds(client);
@@ -118,13 +118,13 @@ fn dead_peer_is_replaced() {
 #[test]
 fn peer_that_sends_wrong_bytes_is_replaced() {
     let (lan, origin, url, body) = Fixture::begin();
-    let holder = start(&lan, 0, TOKEN, "");
+    let holder = start_node(&lan, 0, TOKEN, "");
     assert!(holder.get(&url).body == body);
     let seed = format!("{}:3142", lan.host(0).address());
     let listen = (lan.host(1).address(), 3142).into();
     let _liar = lan.host(1).within(|| CorruptPeer::start(TOKEN, listen, &seed, &url, &body, 1_500_000));
-    let requester = start(&lan, 2, TOKEN, "");
-    requester.wait_for(|| knows(&requester, NAMES[0], 1) && knows(&requester, "liar", 1));
+    let requester = start_node(&lan, 2, TOKEN, "");
+    requester.wait_for(|| sees_inventory(&requester, NODE_NAMES[0], 1) && sees_inventory(&requester, "liar", 1));
     let scene = Fixture::slow(lan, origin, url, body, vec![holder, requester]);
     let client = scene.client();
     scene.assert_succeeds(client);

@@ -9,12 +9,14 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::sha256;
 use tempfile::TempDir;
 
-use crate::clients::{apt_download, apt_get, apt_update, deb_repository, dnf_has, dnf_install, rpm_repository, run};
-use crate::lan_site::site;
+use crate::clients::{
+    apt_download, apt_get, apt_update, deb_repository, dnf_has, dnf_install, rpm_repository, run_command,
+};
+use crate::lan_site::start_site;
 
 const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 
-fn list(node: &Node, path: &str) -> String {
+fn get_node_list(node: &Node, path: &str) -> String {
     let response = node.request("GET", path, &node.address(), &[]);
     let text = String::from_utf8(response.body).unwrap();
     assert_eq!(response.status, 200, "{path}: {text}");
@@ -38,15 +40,15 @@ fn each_kind_of_client_gets_its_mirror_list_format() {
     let (base, upstream) = (origin.url("/pub/lab"), origin.address());
     let node = Node::start(&[upstream], &format!("[repos.lab]\nupstreams = [\"{base}\"]\n"));
     let own = node.address();
-    assert_eq!(list(&node, "/-/mirrorlist/lab/41"), format!("http://{own}/lab/41\n"));
+    assert_eq!(get_node_list(&node, "/-/mirrorlist/lab/41"), format!("http://{own}/lab/41\n"));
     assert_eq!(
-        list(&node, "/-/mirrorlist/HTTPS///example.org/x?countme=1"),
+        get_node_list(&node, "/-/mirrorlist/HTTPS///example.org/x?countme=1"),
         format!("http://{own}/HTTPS///example.org/x\n")
     );
     let expected = format!("http://{own}/lab\tpriority:1\n{base}\tpriority:2\n");
-    assert_eq!(list(&node, "/-/mirrors/lab.txt"), expected);
-    assert!(list(&node, "/-/proxy.pac").contains(&format!("return \"PROXY {own}; DIRECT\";")));
-    let text = list(&node, "/-/metalink/lab/41");
+    assert_eq!(get_node_list(&node, "/-/mirrors/lab.txt"), expected);
+    assert!(get_node_list(&node, "/-/proxy.pac").contains(&format!("return \"PROXY {own}; DIRECT\";")));
+    let text = get_node_list(&node, "/-/metalink/lab/41");
     let urls: Vec<&str> =
         text.lines().filter_map(|line| line.trim().strip_prefix("<url ")?.split(['>', '<']).nth(1)).collect();
     assert_eq!(urls, [format!("http://{own}/lab/41/repodata/repomd.xml"), format!("{base}/41/repodata/repomd.xml")]);
@@ -85,7 +87,7 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     let lists = format!("http://{}/-", node.address());
     for line in [format!("mirrorlist={lists}/mirrorlist/right"), format!("metalink={lists}/metalink/right")] {
         let dir = TempDir::new().unwrap();
-        run(&mut dnf_install(&line, dir.path()));
+        run_command(&mut dnf_install(&line, dir.path()));
         assert!(dnf_has(dir.path()) == package, "{line}");
     }
     assert_eq!(origin.sent(".rpm"), package.len(), "from the node, not from upstream");
@@ -94,12 +96,12 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     let refused = dnf_install(&format!("metalink={lists}/metalink/wrong"), dir.path()).output().unwrap();
     assert!(!refused.status.success(), "{refused:?}");
     // If the node is down, the client falls back to upstream, which is next in the list.
-    let text = list(&node, "/-/metalink/right");
+    let text = get_node_list(&node, "/-/metalink/right");
     let saved = tree.path().join("saved.xml");
     std::fs::write(&saved, text).unwrap();
     drop(node);
     let dir = TempDir::new().unwrap();
-    run(&mut dnf_install(&format!("metalink=file://{}", saved.display()), dir.path()));
+    run_command(&mut dnf_install(&format!("metalink=file://{}", saved.display()), dir.path()));
     assert!(dnf_has(dir.path()) == package);
     assert_eq!(origin.sent(".rpm"), 2 * package.len());
 }
@@ -110,12 +112,12 @@ fn listed_digests_are_as_fresh_as_the_metadata() {
     let digest = |of: &str| sha256(of.as_bytes());
     origin.put("/list", metalink(&origin, &digest("old")));
     let node = Node::start(&[origin.address()], &format!("[repos.lab]\nmetalink = \"{}\"\n", origin.url("/list")));
-    assert!(list(&node, "/-/metalink/lab").contains(&digest("old")));
+    assert!(get_node_list(&node, "/-/metalink/lab").contains(&digest("old")));
     // Digests are included only for the repository that the metalink describes.
-    assert!(!list(&node, "/-/metalink/lab/below").contains("<hash"));
+    assert!(!get_node_list(&node, "/-/metalink/lab/below").contains("<hash"));
     origin.put("/list", metalink(&origin, &digest("new")));
     node.signal("-HUP");
-    node.wait_for(|| list(&node, "/-/metalink/lab").contains(&digest("new")));
+    node.wait_for(|| get_node_list(&node, "/-/metalink/lab").contains(&digest("new")));
 }
 
 #[test]
@@ -135,7 +137,7 @@ fn apt_downloads_through_a_mirror_list() {
     assert_eq!(origin.sent(".deb"), package.len(), "from the node, not from upstream");
     // If the node is down, the client falls back to upstream, which is next in the list.
     let saved = tree.path().join("saved.txt");
-    std::fs::write(&saved, list(&node, &format!("/-/mirrors/{}.txt", origin.address()))).unwrap();
+    std::fs::write(&saved, get_node_list(&node, &format!("/-/mirrors/{}.txt", origin.address()))).unwrap();
     let dir = TempDir::new().unwrap();
     apt_update(&format!("mirror+file:{}", saved.display()), "DIRECT", dir.path());
     drop(node);
@@ -158,7 +160,7 @@ fn set_up_with(lan: &Lan) -> Vec<Vec<String>> {
 #[test]
 fn setup_distributes_clients_among_the_nodes() {
     let lan = Lan::new(3);
-    let nodes = site(&lan, 2);
+    let nodes = start_site(&lan, 2);
     let own = String::from("10.77.0.1:3142");
     let given = set_up_with(&lan);
     assert_eq!(given.len(), 8);
@@ -168,7 +170,7 @@ fn setup_distributes_clients_among_the_nodes() {
     assert_eq!(set_up_with(&lan), given, "each keeps its own");
     // A machine that runs a node uses its own node.
     for (host, url) in [(0, "http://localhost:3142"), (0, "http://10.77.0.2:3142"), (1, "http://10.77.0.1:3142")] {
-        let script = run(lan.run_in(host, "curl").args(["-sSf", &format!("{url}/-/setup")]));
+        let script = run_command(lan.run_in(host, "curl").args(["-sSf", &format!("{url}/-/setup")]));
         let itself = if url.contains("localhost") { "localhost" } else { ["10.77.0.1", "10.77.0.2"][host] };
         assert!(
             script.starts_with(&format!("IMIRROR_SITE='{itself}:3142 ")),
@@ -184,7 +186,7 @@ fn setup_distributes_clients_among_the_nodes() {
     let set_up_where = |hosts: &str| {
         let line = "echo \"$1\" >\"$0/hosts\"; mount --bind \"$0/hosts\" /etc/hosts
             curl -sSf http://10.77.0.1:3142/-/setup | sh -s -- --root \"$0\" >/dev/null 2>&1; cat \"$0/usr/local/lib/imirror/nodes\"";
-        run(lan.run_in(2, "unshare").args(["-m", "sh", "-c", line]).arg(machine.path()).arg(hosts))
+        run_command(lan.run_in(2, "unshare").args(["-m", "sh", "-c", line]).arg(machine.path()).arg(hosts))
     };
     let output = set_up_where("10.77.0.2 lab1");
     assert_eq!(output, "10.77.0.1:3142\n");
@@ -207,7 +209,8 @@ fn mirror_lists_follow_nodes_joining_and_leaving() {
     nodes.iter_mut().for_each(Node::run);
     let address = |i: usize| SocketAddr::new(lan.host(i).address(), 3142);
     let listed = |i: usize| {
-        let mut lines: Vec<String> = list(&nodes[i], "/-/mirrorlist/example.org").lines().map(String::from).collect();
+        let mut lines: Vec<String> =
+            get_node_list(&nodes[i], "/-/mirrorlist/example.org").lines().map(String::from).collect();
         lines.sort();
         lines
     };

@@ -11,10 +11,10 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-use super::site::site;
+use super::site::start_site;
 
 /// Starts a download and reads its first `at_first` bytes.
-fn begin(node: &Node, origin: &Origin, path: &str, at_first: usize) -> (Connection, Vec<u8>, usize) {
+fn begin_stalled_download(node: &Node, origin: &Origin, path: &str, at_first: usize) -> (Connection, Vec<u8>, usize) {
     let mut connection = Connection::open(&node.address());
     connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(path), origin.address()));
     let (status, headers) = connection.read_head().unwrap();
@@ -33,8 +33,8 @@ fn shutdown_lets_clients_finish() {
     assert_eq!(node.get(&origin.url("/hit_1.deb")).body, hit);
     origin.put("/miss_1.deb", Page::new(miss.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     // One client reads a cached file slowly, and another waits for upstream.
-    let mut downloads = [(begin(&node, &origin, "/hit_1.deb", 1000), &hit)];
-    let mut others = [(begin(&node, &origin, "/miss_1.deb", 500_000), &miss)];
+    let mut downloads = [(begin_stalled_download(&node, &origin, "/hit_1.deb", 1000), &hit)];
+    let mut others = [(begin_stalled_download(&node, &origin, "/miss_1.deb", 500_000), &miss)];
     node.signal("-TERM");
     node.wait_for_log("stopping");
     origin.release();
@@ -100,7 +100,7 @@ fn a_second_signal_stops_at_once_and_nothing_is_lost() {
     let mut node = Node::start(&[origin.address()], "");
     let body = content(3, 3_000_000);
     origin.put("/p_1.deb", Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
-    let (mut connection, part, length) = begin(&node, &origin, "/p_1.deb", 1_500_000);
+    let (mut connection, part, length) = begin_stalled_download(&node, &origin, "/p_1.deb", 1_500_000);
     node.signal("-TERM");
     node.wait_for_log("stopping");
     node.signal("-TERM");
@@ -222,7 +222,7 @@ fn output_of(node: &Node, line: &[&str]) -> String {
 #[test]
 fn failed_node_is_reported_missing_but_a_departed_node_is_not() {
     let origin = Origin::start();
-    let mut nodes = site(3, &origin);
+    let mut nodes = start_site(3, &origin);
     nodes[1].stop();
     nodes[2].kill();
     let names = |node: &Node| {
@@ -288,7 +288,7 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
 #[test]
 fn why_reports_location_source_and_errors_of_a_file() {
     let origin = Origin::start();
-    let nodes = site(2, &origin);
+    let nodes = start_site(2, &origin);
     let url = origin.url("/pool/vlc_3.0.21-1_amd64.deb");
     origin.put("/pool/vlc_3.0.21-1_amd64.deb", Page::new(content(1, 3000)));
     (0..2).for_each(|_| assert_eq!(nodes[0].get(&url).status, 200));

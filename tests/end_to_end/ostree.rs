@@ -9,7 +9,7 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use tempfile::TempDir;
 
-use crate::clients::{find, run};
+use crate::clients::{find_files, run_command};
 
 /// An origin, a node and a scratch directory.
 struct Fixture {
@@ -38,33 +38,37 @@ impl Fixture {
     fn commit(&self, version: u64) {
         let (repo, tree) = (self.path("server"), self.path("tree"));
         if !repo.exists() {
-            run(Command::new("ostree").args(["init", "--mode=archive-z2"]).arg(repo_option(&repo)));
+            run_command(Command::new("ostree").args(["init", "--mode=archive-z2"]).arg(repo_option(&repo)));
         }
         std::fs::create_dir_all(&tree).unwrap();
         for (name, seed, len) in [("small", 1, 5000), ("changes", version, 20_000), ("large", version, 900_000)] {
             std::fs::write(tree.join(name), content(seed, len)).unwrap();
         }
-        run(Command::new("ostree").args(["commit", "--branch=test", "-s", "x"]).arg(repo_option(&repo)).arg(&tree));
-        run(Command::new("ostree").args(["summary", "-u"]).arg(repo_option(&repo)));
+        run_command(
+            Command::new("ostree").args(["commit", "--branch=test", "-s", "x"]).arg(repo_option(&repo)).arg(&tree),
+        );
+        run_command(Command::new("ostree").args(["summary", "-u"]).arg(repo_option(&repo)));
         self.origin.put_tree(&repo);
     }
 
     /// Creates a client repository that tries the node first and then the origin.
     fn client(&self, name: &str) -> PathBuf {
         let repo = self.path(name);
-        run(Command::new("ostree").args(["init", "--mode=bare-user"]).arg(repo_option(&repo)));
+        run_command(Command::new("ostree").args(["init", "--mode=bare-user"]).arg(repo_option(&repo)));
         let list = self.path("mirrors");
         std::fs::write(&list, format!("{}\n{}\n", self.at_node(), self.origin.url("/"))).unwrap();
         let options = [format!("--contenturl=mirrorlist=file://{}", list.display()), "--no-gpg-verify".into()];
         let mut add = Command::new("ostree");
-        run(add.args(["remote", "add"]).arg(repo_option(&repo)).args(options).args(["lab", &self.origin.url("/")]));
+        run_command(
+            add.args(["remote", "add"]).arg(repo_option(&repo)).args(options).args(["lab", &self.origin.url("/")]),
+        );
         repo
     }
 
     fn files(&self, suffix: &str) -> Vec<(String, Vec<u8>)> {
         let repo = self.path("server");
         let name = |path: &Path| format!("/{}", path.strip_prefix(&repo).unwrap().display());
-        find(&repo, suffix).iter().map(|path| (name(path), std::fs::read(path).unwrap())).collect()
+        find_files(&repo, suffix).iter().map(|path| (name(path), std::fs::read(path).unwrap())).collect()
     }
 }
 
@@ -140,7 +144,7 @@ fn flatpak_installs_from_the_node() {
         let mut command = Command::new("flatpak");
         command.args(arguments).env("FLATPAK_USER_DIR", world.path(user)).env("HOME", world.dir.path());
         command.env("XDG_RUNTIME_DIR", world.dir.path());
-        run(&mut command)
+        run_command(&mut command)
     };
     let (repo_path, build_path) = (repo.to_str().unwrap(), build.to_str().unwrap());
     flatpak(&["build-export", "--disable-sandbox", "--runtime", repo_path, build_path, "stable"], "none");

@@ -8,12 +8,12 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use super::clients::{apt_install, apt_update, dnf_has, dnf_install, run};
+use super::clients::{apt_install, apt_update, dnf_has, dnf_install, run_command};
 use super::site::site_with;
 
-const LIST: &str = "/d/dists/stable/main/binary-amd64/Packages";
-const RELEASE: &str = "/d/dists/stable/InRelease";
-const HELPER: &str = "[helper]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
+const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
+const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
+const PREFETCHER_CONFIG: &str = "[helper]\nenabled = true\ninterval = \"1s\"\nrate_limit = \"0\"\n";
 
 /// A package in the test repository.
 struct Package {
@@ -28,14 +28,14 @@ fn package(name: &'static str, version: u8, depends: &'static str, bytes: usize)
     Package { name, version, depends, body: content(seed, bytes) }
 }
 
-fn pool(name: &str, version: u8) -> String {
+fn pool_path(name: &str, version: u8) -> String {
     format!("/d/pool/{name}_{version}_amd64.deb")
 }
 
 /// Publishes a repository of `packages`, dated `day` November 2025.
 fn publish(origin: &Origin, day: u8, packages: &[Package]) {
     let paragraph = |Package { name, version, depends, body }: &Package| {
-        let (path, size, sha) = (&pool(name, *version)[3..], body.len(), sha256(body));
+        let (path, size, sha) = (&pool_path(name, *version)[3..], body.len(), sha256(body));
         format!(
             "Package: {name}\nVersion: {version}\nArchitecture: amd64\nDepends: {depends}\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n"
         )
@@ -46,22 +46,22 @@ fn publish(origin: &Origin, day: u8, packages: &[Package]) {
     let release = format!("Suite: stable\nDate: {date} UTC\nSHA256:\n {sha} {len} main/binary-amd64/Packages\n");
     let page = |body: Vec<u8>| Page::new(body).modified(&format!("{date} GMT"));
     for Package { name, version, body, .. } in packages {
-        origin.put(&pool(name, *version), page(body.clone()));
+        origin.put(&pool_path(name, *version), page(body.clone()));
     }
-    origin.put(LIST, page(list.into_bytes()));
-    origin.put(RELEASE, page(release.into_bytes()));
+    origin.put(PACKAGES_PATH, page(list.into_bytes()));
+    origin.put(RELEASE_PATH, page(release.into_bytes()));
 }
 
 /// Requests the metadata as `apt-get update` does.
-fn update(node: &Node, origin: &Origin) {
-    for path in [RELEASE, LIST] {
+fn fetch_metadata(node: &Node, origin: &Origin) {
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
         let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
         assert_eq!(response.status, 200, "{path}");
     }
 }
 
 fn get(node: &Node, origin: &Origin, name: &str, version: u8) -> Vec<u8> {
-    let response = node.get(&origin.url(&pool(name, version)));
+    let response = node.get(&origin.url(&pool_path(name, version)));
     assert_eq!(response.status, 200, "{name}");
     response.body
 }
@@ -86,8 +86,8 @@ fn prefetch(node: &Node, arguments: &[&str]) -> (i32, String) {
 fn update_of_a_popular_package_is_prefetched() {
     let origin = Origin::start();
     publish(&origin, 1, &[package("vlc", 1, "", 300_000), package("rare", 1, "", 10_000)]);
-    let node = Node::start(&[origin.address()], HELPER);
-    update(&node, &origin);
+    let node = Node::start(&[origin.address()], PREFETCHER_CONFIG);
+    fetch_metadata(&node, &origin);
     for _ in 0..3 {
         get(&node, &origin, "vlc", 1);
     }
@@ -96,7 +96,7 @@ fn update_of_a_popular_package_is_prefetched() {
     publish(&origin, 2, &new);
     wait_for_prefetcher(&node, 1);
     origin.set_down(true);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     assert_eq!(get(&node, &origin, "vlc", 2), new[0].body);
     assert_eq!((origin.sent("vlc_2_amd64.deb"), origin.sent("rare_2_amd64.deb")), (300_000, 0));
     let popular = &node.status()["popular"][0];
@@ -109,8 +109,8 @@ fn update_of_a_popular_package_is_prefetched() {
 fn new_node_reads_package_indexes_that_clients_already_have() {
     let origin = Origin::start();
     publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
-    let node = Node::start(&[origin.address()], &format!("{HELPER}prepopulate = [\"vlc\"]\n"));
-    assert_eq!(node.get_with(&origin.url(RELEASE), &["Cache-Control: max-age=0"]).status, 200);
+    let node = Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"vlc\"]\n"));
+    assert_eq!(node.get_with(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).status, 200);
     wait_for_prefetcher(&node, 1);
     assert_eq!(origin.sent("vlc_1_amd64.deb"), 1000);
 }
@@ -119,8 +119,8 @@ fn new_node_reads_package_indexes_that_clients_already_have() {
 fn popularity_survives_a_restart() {
     let origin = Origin::start();
     publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
-    let mut node = Node::start(&[origin.address()], HELPER);
-    update(&node, &origin);
+    let mut node = Node::start(&[origin.address()], PREFETCHER_CONFIG);
+    fetch_metadata(&node, &origin);
     for _ in 0..3 {
         get(&node, &origin, "vlc", 1);
     }
@@ -137,9 +137,9 @@ fn three_nodes_prefetch_each_package_once() {
     let names = ["a", "b", "c", "d", "e", "f"];
     let all = |version| names.map(|name| package(name, version, "", 50_000));
     publish(&origin, 1, &all(1));
-    let site = site_with(3, &origin, HELPER);
+    let site = site_with(3, &origin, PREFETCHER_CONFIG);
     for node in &site {
-        update(node, &origin);
+        fetch_metadata(node, &origin);
         for name in names {
             get(node, &origin, name, 1);
             get(node, &origin, name, 1);
@@ -148,7 +148,7 @@ fn three_nodes_prefetch_each_package_once() {
     publish(&origin, 2, &all(2));
     site.iter().for_each(|node| wait_for_prefetcher(node, 6));
     for (node, name) in site.iter().zip(names) {
-        update(node, &origin);
+        fetch_metadata(node, &origin);
         assert_eq!(get(node, &origin, name, 2), package(name, 2, "", 50_000).body);
     }
     for name in names {
@@ -177,7 +177,7 @@ fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
         );
         std::fs::write(build.join("DEBIAN/control"), control).unwrap();
         let package = root.join(format!("pool/{name}_1.0_amd64.deb"));
-        run(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
+        run_command(Command::new("dpkg-deb").args(["--root-owner-group", "-Znone", "-b"]).arg(&build).arg(&package));
     }
     let lists = "mkdir -p dists/stable/main/binary-amd64 && \
         apt-ftparchive packages pool > dists/stable/main/binary-amd64/Packages && \
@@ -185,10 +185,11 @@ fn listed_package_installs_with_its_dependencies_while_upstream_is_down() {
         apt-ftparchive -o APT::FTPArchive::Release::Suite=stable -o APT::FTPArchive::Release::Components=main \
             -o APT::FTPArchive::Release::Architectures=amd64 release dists/stable > Release && \
         mv Release dists/stable/Release";
-    run(Command::new("sh").args(["-c", lists]).current_dir(&root));
+    run_command(Command::new("sh").args(["-c", lists]).current_dir(&root));
     let origin = Origin::start();
     origin.put_tree(&root);
-    let node = Node::start(&[origin.address()], &format!("{HELPER}prepopulate = [\"im-vlc\", \"nothing\"]\n"));
+    let node =
+        Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"im-vlc\", \"nothing\"]\n"));
     let (base, proxy) = (format!("http://{}", origin.address()), format!("http://{}", node.address()));
     apt_update(&base, &proxy, &tree.path().join("first client"));
     wait_for_prefetcher(&node, 5);
@@ -214,14 +215,14 @@ fn listed_package_is_prefetched_before_the_first_client() {
     origin.put("/d/.treeinfo", Page::new(treeinfo.into_bytes()));
     origin.put("/d/images/install.img", Page::new(image.clone()));
     let listed = "prepopulate = [\"vlc\", \"install.img\"]";
-    let settings = format!("{HELPER}{listed}\n[repos.lab]\nupstreams = [\"{}\"]\n", origin.url("/d"));
+    let settings = format!("{PREFETCHER_CONFIG}{listed}\n[repos.lab]\nupstreams = [\"{}\"]\n", origin.url("/d"));
     let node = Node::new(free_port(), &[origin.address()], &settings);
     let mut node = node.with_variable("IMIRROR_CACHE_SIZE", "10GiB");
     node.run();
     wait_for_prefetcher(&node, 3);
     assert_eq!((origin.sent("other_1_amd64.deb"), origin.sent("install.img")), (0, image.len()));
     origin.set_down(true);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     assert_eq!(get(&node, &origin, "vlc", 1), packages[0].body);
     assert_eq!(get(&node, &origin, "codec", 1), packages[1].body);
     let by_name = node.request("GET", "/lab/images/install.img", &node.address(), &[]);
@@ -242,7 +243,7 @@ fn publish_everything(origin: &Origin) -> [(String, Vec<u8>); 4] {
         }
         let names: Vec<&str> = files.iter().map(|(path, _)| *path).collect();
         let file = tree.path().join(format!("{name}.tar.gz"));
-        run(Command::new("tar").arg("-czf").arg(&file).arg("-C").arg(tree.path().join(name)).args(names));
+        run_command(Command::new("tar").arg("-czf").arg(&file).arg("-C").arg(tree.path().join(name)).args(names));
         std::fs::read(file).unwrap()
     };
 
@@ -298,7 +299,7 @@ fn listed_package_is_found_under_the_mirror_root_for_every_family() {
             origin.put("/fedora/linux/releases/", Page::new(page.into()));
         }
         let listed = "prepopulate = [\"im-*\"]";
-        let settings = format!("{HELPER}{listed}\n[repos.mirror]\nupstreams = [\"{}\"]\n", origin.url(""));
+        let settings = format!("{PREFETCHER_CONFIG}{listed}\n[repos.mirror]\nupstreams = [\"{}\"]\n", origin.url(""));
         let node = Node::start(&[origin.address()], &settings);
         wait_for_prefetcher(&node, 4);
         if shows_dirs {
@@ -317,12 +318,12 @@ fn prefetcher_waits_for_its_window_and_yields_to_clients() {
     let size = 3_000_000;
     publish(&origin, 1, &[package("vlc", 1, "", size)]);
     // The prefetch window starts in two hours, in the node's local time.
-    let begin = run(Command::new("date").args(["-d", "+2 hours", "+%H:%M"]));
-    let end = run(Command::new("date").args(["-d", "+3 hours", "+%H:%M"]));
+    let begin = run_command(Command::new("date").args(["-d", "+2 hours", "+%H:%M"]));
+    let end = run_command(Command::new("date").args(["-d", "+3 hours", "+%H:%M"]));
     let window = format!("{}-{}", begin.trim(), end.trim());
-    let settings = HELPER.replace("rate_limit = \"0\"", "rate_limit = \"1KiB/s\"");
+    let settings = PREFETCHER_CONFIG.replace("rate_limit = \"0\"", "rate_limit = \"1KiB/s\"");
     let node = Node::start(&[origin.address()], &format!("{settings}window = \"{window}\"\nprepopulate = [\"vlc\"]\n"));
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     // The prefetcher reports "waiting" even without work, so also wait until it has read the package index.
     let has_read = || node.status()["repos"].to_string().contains("\"lists\":1");
     node.wait_for(|| has_read() && prefetch(&node, &["status"]).1.starts_with("waiting "));
@@ -345,28 +346,28 @@ fn prefetcher_resumes_after_a_restart() {
     let origin = Origin::start();
     let size = 4_000_000;
     publish(&origin, 1, &[package("vlc", 1, "", size)]);
-    let slow = HELPER.replace("rate_limit = \"0\"", "rate_limit = \"1KiB/s\"") + "prepopulate = [\"vlc\"]\n";
+    let slow = PREFETCHER_CONFIG.replace("rate_limit = \"0\"", "rate_limit = \"1KiB/s\"") + "prepopulate = [\"vlc\"]\n";
     let mut node = Node::start(&[origin.address()], &slow);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     node.wait_for(|| node.status()["helper"]["current"]["bytes"].as_u64().is_some_and(|bytes| bytes > 0));
     node.stop();
     let mut again = node.with_variable("IMIRROR_HELPER_RATE_LIMIT", "0");
     again.run();
     wait_for_prefetcher(&again, 1);
-    let seen = origin.requests(&pool("vlc", 1));
+    let seen = origin.requests(&pool_path("vlc", 1));
     assert!(seen.len() == 2 && seen[1].headers.contains_key("range"), "nothing comes twice");
     assert_eq!(get(&again, &origin, "vlc", 1), package("vlc", 1, "", size).body);
 }
 
 #[test]
 fn disabled_prefetcher_runs_only_on_request() {
-    let asked = |origin: &Origin| [RELEASE, LIST].map(|path| origin.requests(path).len());
+    let asked = |origin: &Origin| [RELEASE_PATH, PACKAGES_PATH].map(|path| origin.requests(path).len());
     let [(origin, node, by_clients), (_other_origin, switched_on, _)] = [false, true].map(|enabled| {
         let origin = Origin::start();
         publish(&origin, 1, &[package("vlc", 1, "", 1000)]);
-        let settings = HELPER.replace("true", &enabled.to_string());
+        let settings = PREFETCHER_CONFIG.replace("true", &enabled.to_string());
         let node = Node::start(&[origin.address()], &format!("{settings}prepopulate = [\"mc\"]\n"));
-        update(&node, &origin);
+        fetch_metadata(&node, &origin);
         for _ in 0..3 {
             get(&node, &origin, "vlc", 1);
         }
@@ -410,7 +411,7 @@ fn client_cache_is_imported_after_verification() {
     let (code, text) = prefetch(&node, &["import", dir]);
     assert!(code == 0 && text.contains("5 files: 0 imported (0 B), 0 already cached, 5 not listed"), "{text}");
 
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     get(&node, &origin, "mc", 1);
     let (code, text) = prefetch(&node, &["import", dir]);
     assert!(
@@ -436,7 +437,7 @@ fn superseded_packages_are_evicted_first() {
     let node = Node::new(free_port(), &[origin.address()], "");
     let mut node = node.with_variable("IMIRROR_CACHE_SIZE", "11MiB");
     node.run();
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     for _ in 0..20 {
         get(&node, &origin, "hot", 1);
     }
@@ -444,10 +445,10 @@ fn superseded_packages_are_evicted_first() {
     // Publish new versions of the most popular package. An old generation is kept until three newer ones exist.
     for day in 2..=5 {
         publish(&origin, day, &[package("hot", day, "", size), package("cold", 1, "", size)]);
-        update(&node, &origin);
+        fetch_metadata(&node, &origin);
     }
     let said = |name: &str, version| {
-        let output = node.command(&["lookup", "--json", &origin.url(&pool(name, version))]).output().unwrap();
+        let output = node.command(&["lookup", "--json", &origin.url(&pool_path(name, version))]).output().unwrap();
         serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()
     };
     let (old, current) = (said("hot", 1), said("cold", 1));
@@ -460,7 +461,10 @@ fn superseded_packages_are_evicted_first() {
     assert!(!said("cold", 1)["stored"].is_null(), "it is still current, though nobody asks for it");
     let metrics = node.request("GET", "/-/metrics", &node.address(), &[]).body;
     let metrics = String::from_utf8(metrics).unwrap();
-    assert!(metrics.contains(&format!("imirror_repo_packages{{root=\"{}\"}} 2\n", origin.url(RELEASE))), "{metrics}");
+    assert!(
+        metrics.contains(&format!("imirror_repo_packages{{root=\"{}\"}} 2\n", origin.url(RELEASE_PATH))),
+        "{metrics}"
+    );
 }
 
 #[test]
@@ -481,13 +485,13 @@ fn dnf_installs_listed_packages_while_upstream_is_down() {
         );
         std::fs::write(&spec, text).unwrap();
         let top = format!("_topdir {}", tree.path().display());
-        run(Command::new("rpmbuild").args(["-bb", "--quiet", "--define", &top]).arg(&spec));
+        run_command(Command::new("rpmbuild").args(["-bb", "--quiet", "--define", &top]).arg(&spec));
     }
     let collect = "find RPMS -name '*.rpm' -exec mv {} repo/Packages/ \\; && createrepo_c --quiet repo";
-    run(Command::new("sh").args(["-c", collect]).current_dir(tree.path()));
+    run_command(Command::new("sh").args(["-c", collect]).current_dir(tree.path()));
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    let node = Node::start(&[origin.address()], &format!("{HELPER}prepopulate = [\"imirror-hello\"]\n"));
+    let node = Node::start(&[origin.address()], &format!("{PREFETCHER_CONFIG}prepopulate = [\"imirror-hello\"]\n"));
     let lines = format!("baseurl=http://{}/\nproxy=http://{}\n", origin.address(), node.address());
     // The first client downloads only the metadata.
     let mut look = dnf_install(&lines, &tree.path().join("first"));
@@ -496,6 +500,6 @@ fn dnf_installs_listed_packages_while_upstream_is_down() {
     assert_eq!(origin.sent("im-other-1.0-1.noarch.rpm"), 0);
     origin.set_down(true);
     let client = tree.path().join("second");
-    run(&mut dnf_install(&lines, &client));
+    run_command(&mut dnf_install(&lines, &client));
     dnf_has(&client);
 }

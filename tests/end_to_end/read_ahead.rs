@@ -8,12 +8,12 @@ use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-use crate::site::site;
+use crate::site::start_site;
 
 /// The current request and the initial window of nine.
-const AT_FIRST: usize = 10;
+const INITIAL_WINDOW: usize = 10;
 
-fn pair() -> (Origin, Node) {
+fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     (origin, node)
@@ -37,7 +37,7 @@ fn put(origin: &Origin, numbers: Range<usize>, failure: &Misbehaviour) {
 }
 
 /// Returns requests to the node as a proxy.
-fn gets(origin: &Origin, numbers: Range<usize>) -> String {
+fn get_requests(origin: &Origin, numbers: Range<usize>) -> String {
     let get = |number| format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path(number)), origin.address());
     numbers.map(get).collect()
 }
@@ -61,7 +61,7 @@ fn expect_packages(connection: &mut Connection, numbers: Range<usize>) {
 
 /// Checks that the first requests of a pipeline of 12 reach the origin together, and that each is sent only once.
 fn expect_read_ahead(origin: &Origin, node: &Node, connection: &mut Connection) {
-    node.wait_for(|| requests_for(origin, 0..AT_FIRST) == AT_FIRST);
+    node.wait_for(|| requests_for(origin, 0..INITIAL_WINDOW) == INITIAL_WINDOW);
     origin.release();
     expect_packages(connection, 0..12);
     assert_eq!(requests_for(origin, 0..12), 12);
@@ -79,9 +79,9 @@ fn access_log(node: &Node, lines: usize) -> String {
 
 #[test]
 fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     put(&origin, 0..12, &Misbehaviour::NoResponse);
-    expect_read_ahead(&origin, &node, &mut send(&node.address(), &gets(&origin, 0..12)));
+    expect_read_ahead(&origin, &node, &mut send(&node.address(), &get_requests(&origin, 0..12)));
     let log = access_log(&node, 12);
     assert_eq!(log.lines().count(), 12, "{log}");
     for (number, line) in log.lines().enumerate() {
@@ -91,7 +91,7 @@ fn queued_packages_are_fetched_concurrently_and_logged_as_misses() {
 
 #[test]
 fn requests_to_a_mirror_that_arrive_in_pieces_are_read_ahead() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     put(&origin, 0..12, &Misbehaviour::NoResponse);
     let get =
         |number| format!("GET /{}{} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.address(), path(number), node.address());
@@ -114,7 +114,8 @@ fn packages_are_read_ahead_in_front_of_a_central_proxy() {
     put(&origin, 0..14, &Misbehaviour::NoResponse);
     central.put("/news", Page::new(b"news".to_vec()));
     let page = format!("GET {} HTTP/1.1\r\nHost: {address}\r\n\r\n", central.url("/news"));
-    let mut connection = send(&listen.to_string(), &[gets(&origin, 0..12), page, gets(&origin, 12..14)].concat());
+    let mut connection =
+        send(&listen.to_string(), &[get_requests(&origin, 0..12), page, get_requests(&origin, 12..14)].concat());
     expect_read_ahead(&origin, &node, &mut connection);
     assert_eq!(connection.read_response(false).unwrap().body, b"news");
     expect_packages(&mut connection, 12..14);
@@ -124,12 +125,12 @@ fn packages_are_read_ahead_in_front_of_a_central_proxy() {
 #[test]
 fn queued_packages_come_from_peers() {
     let origin = Origin::start();
-    let nodes = site(2, &origin);
+    let nodes = start_site(2, &origin);
     put(&origin, 0..1, &Misbehaviour::NoResponse);
     put(&origin, 1..4, &Misbehaviour::None);
-    expect_packages(&mut send(&nodes[0].address(), &gets(&origin, 1..4)), 1..4);
+    expect_packages(&mut send(&nodes[0].address(), &get_requests(&origin, 1..4)), 1..4);
     nodes[0].wait_for_objects(3);
-    let mut connection = send(&nodes[1].address(), &gets(&origin, 0..4));
+    let mut connection = send(&nodes[1].address(), &get_requests(&origin, 0..4));
     // The first response is still withheld, so only read-ahead can have requested these bytes.
     let queued: u64 = (1..4).map(|number| body(number).len() as u64).sum();
     nodes[1].wait_for(|| nodes[1].status()["traffic"]["bytes_from_peers"].as_u64().unwrap() >= queued);
@@ -140,18 +141,18 @@ fn queued_packages_come_from_peers() {
 
 #[test]
 fn thousand_queued_requests_get_their_responses_in_order() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     put(&origin, 0..100, &Misbehaviour::None);
-    let mut connection = send(&node.address(), &gets(&origin, 0..100).repeat(10));
+    let mut connection = send(&node.address(), &get_requests(&origin, 0..100).repeat(10));
     (0..10).for_each(|_| expect_packages(&mut connection, 0..100));
     assert_eq!(requests_for(&origin, 0..100), 100);
 }
 
 #[test]
 fn package_that_is_queued_twice_is_fetched_once() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     put(&origin, 0..2, &Misbehaviour::NoResponse);
-    let mut connection = send(&node.address(), &gets(&origin, 0..2).repeat(2));
+    let mut connection = send(&node.address(), &get_requests(&origin, 0..2).repeat(2));
     node.wait_for(|| requests_for(&origin, 0..2) == 2);
     origin.release();
     (0..2).for_each(|_| expect_packages(&mut connection, 0..2));
@@ -160,25 +161,25 @@ fn package_that_is_queued_twice_is_fetched_once() {
 
 #[test]
 fn packages_that_cannot_be_cached_are_fetched_once() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     for number in 0..12 {
         origin.put(
             &path(number),
             Page::new(body(number)).with_header("Cache-Control: no-store").with_misbehaviour(Misbehaviour::NoResponse),
         );
     }
-    expect_read_ahead(&origin, &node, &mut send(&node.address(), &gets(&origin, 0..12)));
+    expect_read_ahead(&origin, &node, &mut send(&node.address(), &get_requests(&origin, 0..12)));
 }
 
 #[test]
 fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     put(&origin, 0..4, &Misbehaviour::NoResponse);
     origin.put("/form", Page::new(b"form".to_vec()));
-    let (form, host, upload) = (origin.url("/form"), origin.address(), gets(&origin, 3..4));
+    let (form, host, upload) = (origin.url("/form"), origin.address(), get_requests(&origin, 3..4));
     let page = format!("GET {form} HTTP/1.1\r\nHost: {host}\r\n\r\n");
     let post = format!("POST {form} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{upload}", upload.len());
-    let requests = [gets(&origin, 0..1), page, gets(&origin, 1..2), post, gets(&origin, 2..3)];
+    let requests = [get_requests(&origin, 0..1), page, get_requests(&origin, 1..2), post, get_requests(&origin, 2..3)];
     let mut connection = send(&node.address(), &requests.concat());
     node.wait_for(|| requests_for(&origin, 0..2) == 2);
     assert!(origin.requests("/form").is_empty() && requests_for(&origin, 2..4) == 0);
@@ -194,13 +195,13 @@ fn other_requests_wait_for_their_turn_and_an_upload_is_not_read_as_a_request() {
 
 #[test]
 fn failures_and_redirects_in_a_queue_affect_only_their_own_requests() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     put(&origin, 0..8, &Misbehaviour::None);
     origin.remove(&path(1));
     put(&origin, 2..3, &Misbehaviour::Status(500));
     put(&origin, 3..4, &Misbehaviour::MovedTo(origin.url("/moved")));
     origin.put("/moved", Page::new(body(3)));
-    let mut connection = send(&node.address(), &gets(&origin, 0..8));
+    let mut connection = send(&node.address(), &get_requests(&origin, 0..8));
     expect_packages(&mut connection, 0..1);
     assert_eq!(connection.read_response(false).unwrap().status, 404);
     assert!(connection.read_response(false).unwrap().status >= 500);
@@ -212,11 +213,11 @@ fn failures_and_redirects_in_a_queue_affect_only_their_own_requests() {
 #[test]
 fn mirror_that_accepts_few_connections_serves_the_whole_queue() {
     for connections in [1, 3] {
-        let (origin, node) = pair();
+        let (origin, node) = start_origin_and_node();
         origin.limit_connections(connections);
         put(&origin, 0..40, &Misbehaviour::NoResponse);
-        let mut connection = send(&node.address(), &gets(&origin, 0..40));
-        node.wait_for(|| origin.refused() >= AT_FIRST - connections);
+        let mut connection = send(&node.address(), &get_requests(&origin, 0..40));
+        node.wait_for(|| origin.refused() >= INITIAL_WINDOW - connections);
         origin.release();
         expect_packages(&mut connection, 0..40);
         assert_eq!(requests_for(&origin, 0..40), 40);
@@ -225,25 +226,26 @@ fn mirror_that_accepts_few_connections_serves_the_whole_queue() {
 
 #[test]
 fn long_queues_do_not_starve_another_client() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     put(&origin, 0..500, &Misbehaviour::NoResponse);
     put(&origin, 500..501, &Misbehaviour::None);
-    let _stuck: Vec<_> = (0..5).map(|at| send(&node.address(), &gets(&origin, at * 100..at * 100 + 100))).collect();
+    let _stuck: Vec<_> =
+        (0..5).map(|at| send(&node.address(), &get_requests(&origin, at * 100..at * 100 + 100))).collect();
     node.wait_for(|| requests_for(&origin, 0..500) >= 20);
-    expect_packages(&mut send(&node.address(), &gets(&origin, 500..501)), 500..501);
+    expect_packages(&mut send(&node.address(), &get_requests(&origin, 500..501)), 500..501);
     assert!(requests_for(&origin, 0..500) <= 5 + 18, "five current requests and the node's read-ahead slots");
 }
 
 #[test]
 fn disconnect_drops_the_queued_requests_that_have_not_started() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     put(&origin, 0..30, &Misbehaviour::NoResponse);
-    let connection = send(&node.address(), &gets(&origin, 0..30));
-    node.wait_for(|| requests_for(&origin, 0..AT_FIRST) == AT_FIRST);
+    let connection = send(&node.address(), &get_requests(&origin, 0..30));
+    node.wait_for(|| requests_for(&origin, 0..INITIAL_WINDOW) == INITIAL_WINDOW);
     drop(connection);
     access_log(&node, 1);
     origin.release();
-    node.wait_for_objects(AT_FIRST as u64);
-    assert_eq!(requests_for(&origin, 0..30), AT_FIRST);
+    node.wait_for_objects(INITIAL_WINDOW as u64);
+    assert_eq!(requests_for(&origin, 0..30), INITIAL_WINDOW);
     assert_eq!(access_log(&node, 1).lines().count(), 1, "only the current request is logged");
 }

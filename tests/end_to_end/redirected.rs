@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::clients::{apt_get, deb_repository};
 
 /// Sets up a server beyond the router, and a router address that represents the node.
-const WORLD: &str = "
+const NETWORK_SETUP_SCRIPT: &str = "
 echo 1 > /proc/sys/net/ipv4/ip_forward
 ip addr add 192.0.2.80/32 dev lo
 ip addr add 2001:db8::80/128 dev lo nodad
@@ -66,7 +66,7 @@ struct Site {
 impl Site {
     fn behind(firewall: &str) -> Self {
         let lan = Lan::new(3);
-        lan.shell(WORLD, &[]);
+        lan.shell(NETWORK_SETUP_SCRIPT, &[]);
         lan.shell(firewall, &[]);
         let listen = || TcpListener::bind("[::]:80").unwrap();
         let origin = Origin::start_on(lan.uplink().within(listen));
@@ -105,7 +105,7 @@ impl Site {
     }
 
     /// Checks requests that are sent directly to the node's address and port.
-    fn serves_its_own(&self) {
+    fn serves_own_pages(&self) {
         let ask = |path: &str| get(self.lan.host(0), "10.77.0.2:3142", "10.77.0.2:3142", path);
         assert_eq!(ask("/-/health").body, b"ok\n");
         assert_eq!(ask("/debian/pool/a_1_all.deb").body, b"the repository's");
@@ -122,7 +122,7 @@ fn get(from: &Host, address: &str, host: &str, path: &str) -> Response {
 fn traffic_redirected_by_a_router_is_served() {
     let site = Site::behind(&router());
     site.serves_packages_and_forwards_the_rest();
-    site.serves_its_own();
+    site.serves_own_pages();
     assert_eq!(site.origin.requests("/-/health").len(), 1, "a host is asked once whether it is a node");
 
     // Cached files are served even if the server is down and cannot be probed.
@@ -137,7 +137,7 @@ fn traffic_redirected_by_a_router_is_served() {
 fn traffic_intercepted_by_a_gateway_node_is_served() {
     let site = Site::behind(GATEWAY);
     site.serves_packages_and_forwards_the_rest();
-    site.serves_its_own();
+    site.serves_own_pages();
     assert_eq!(site.get("[2001:db8::80]", "/index.html").body, b"a page");
     assert!(site.origin.requests("/-/health").is_empty(), "the kernel knows whom they have asked");
     let response = site.get("192.0.2.80", "/");

@@ -14,7 +14,7 @@ use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
 use crate::disk::holder_and_full_node;
-use crate::site::{alive, member};
+use crate::site::{live_node_count, start_member};
 
 /// A certificate authority for test registries, and the directory from which the node reads its certificate.
 struct Fixture {
@@ -174,12 +174,12 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
     let addresses: Vec<SocketAddr> = (0..2).map(|_| free_port()).collect();
     let nodes: Vec<Node> = (0..2)
         .map(|place| {
-            let mut node = world.trusting(member(place, &addresses, &registry.addresses(), ""));
+            let mut node = world.trusting(start_member(place, &addresses, &registry.addresses(), ""));
             node.run();
             node
         })
         .collect();
-    nodes.iter().for_each(|node| node.wait_for(|| alive(node) == 2));
+    nodes.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     let [known, _] = registry.push("lab/known:1", content(1, 1000));
     registry.push("lab/unknown:1", content(2, 1000));
     assert_eq!(get(&nodes[0], &registry, "lab/known/manifests/1").status, 200);

@@ -10,18 +10,18 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use super::clients::{apt_get, deb_repository, dnf_has, dnf_install, rpm_repository, run};
+use super::clients::{apt_get, deb_repository, dnf_has, dnf_install, rpm_repository, run_command};
 use super::site::site_with;
 
-pub(crate) const LIST: &str = "/d/dists/stable/main/binary-amd64/Packages";
-pub(crate) const RELEASE: &str = "/d/dists/stable/InRelease";
+pub(crate) const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
+pub(crate) const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 
-pub(crate) fn pool(name: &str) -> String {
+pub(crate) fn pool_path(name: &str) -> String {
     format!("/d/pool/{name}_1_amd64.deb")
 }
 
 /// Formats a date in November 2025.
-pub(crate) fn date(day: u8) -> String {
+pub(crate) fn http_date(day: u8) -> String {
     let name = ["Sat", "Sun", "Mon", "Tue", "Wed", "Thu", "Fri"][usize::from(day - 1) % 7];
     format!("{name}, {day:02} Nov 2025 10:11:12")
 }
@@ -29,34 +29,34 @@ pub(crate) fn date(day: u8) -> String {
 /// Publishes a repository of `packages` on `origin`.
 pub(crate) fn publish(origin: &Origin, day: u8, packages: &[(&str, &[u8])]) {
     let paragraph = |(name, body): &(&str, &[u8])| {
-        let (path, size, sha) = (&pool(name)[3..], body.len(), sha256(body));
+        let (path, size, sha) = (&pool_path(name)[3..], body.len(), sha256(body));
         format!("Package: {name}\nVersion: 1\nArchitecture: amd64\nFilename: {path}\nSize: {size}\nSHA256: {sha}\n\n")
     };
     let list: String = packages.iter().map(paragraph).collect();
     let release = format!(
         "Suite: stable\nDate: {} UTC\nSHA256:\n {} {} main/binary-amd64/Packages\n",
-        date(day),
+        http_date(day),
         sha256(list.as_bytes()),
         list.len()
     );
-    let page = |body: Vec<u8>| Page::new(body).modified(&format!("{} GMT", date(day)));
-    origin.put(LIST, page(list.into_bytes()));
-    origin.put(RELEASE, page(release.into_bytes()));
+    let page = |body: Vec<u8>| Page::new(body).modified(&format!("{} GMT", http_date(day)));
+    origin.put(PACKAGES_PATH, page(list.into_bytes()));
+    origin.put(RELEASE_PATH, page(release.into_bytes()));
     for (name, body) in packages {
-        origin.put(&pool(name), page(body.to_vec()));
+        origin.put(&pool_path(name), page(body.to_vec()));
     }
 }
 
 /// Requests the metadata as `apt-get update` does.
-pub(crate) fn update(node: &Node, origin: &Origin) {
-    for path in [RELEASE, LIST] {
+pub(crate) fn fetch_metadata(node: &Node, origin: &Origin) {
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
         let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
         assert_eq!(response.status, 200, "{path}");
     }
 }
 
 fn get(node: &Node, origin: &Origin, name: &str) -> Response {
-    node.get(&origin.url(&pool(name)))
+    node.get(&origin.url(&pool_path(name)))
 }
 
 #[test]
@@ -67,9 +67,9 @@ fn package_from_two_mirrors_is_fetched_once() {
         publish(origin, 1, &[("hello", &body), ("other", &other)]);
     }
     let mut node = Node::start(&[one.address(), two.address()], "");
-    update(&node, &one);
+    fetch_metadata(&node, &one);
     assert!(get(&node, &one, "hello").body == body);
-    update(&node, &two);
+    fetch_metadata(&node, &two);
     let by_two = get(&node, &two, "hello");
     assert!(by_two.body == body);
     assert!(
@@ -79,9 +79,9 @@ fn package_from_two_mirrors_is_fetched_once() {
     );
     assert_eq!((one.sent(".deb"), two.sent(".deb")), (body.len(), 0));
     // A file that is listed in the metadata needs no revalidation.
-    assert_eq!(one.requests(&pool("hello")).len(), 1);
+    assert_eq!(one.requests(&pool_path("hello")).len(), 1);
     assert!(get(&node, &one, "hello").body == body);
-    assert_eq!(one.requests(&pool("hello")).len(), 1);
+    assert_eq!(one.requests(&pool_path("hello")).len(), 1);
 
     // The parsed metadata survives a restart.
     node.stop();
@@ -102,9 +102,9 @@ fn purge_of_one_url_removes_the_object_under_all_urls() {
     let node = Node::start(&[one.address(), two.address()], &lab);
     for origin in [&one, &two] {
         publish(origin, 1, &[("hello", &body)]);
-        update(&node, origin);
+        fetch_metadata(&node, origin);
     }
-    let path = pool("hello");
+    let path = pool_path("hello");
     let by_node = format!("http://{}", node.address());
     let urls = [
         one.url(&path),
@@ -135,10 +135,10 @@ fn package_fetched_before_its_metadata_is_found_too() {
     }
     let node = Node::start(&[one.address(), two.address()], "");
     assert!(get(&node, &one, "hello").body == body);
-    update(&node, &one);
+    fetch_metadata(&node, &one);
     assert!(get(&node, &one, "hello").body == body, "it has been compared");
-    assert_eq!(one.requests(&pool("hello")).len(), 1, "without asking upstream");
-    update(&node, &two);
+    assert_eq!(one.requests(&pool_path("hello")).len(), 1, "without asking upstream");
+    fetch_metadata(&node, &two);
     assert!(get(&node, &two, "hello").body == body);
     assert_eq!(two.sent(".deb"), 0);
 }
@@ -151,7 +151,7 @@ fn two_contents_under_one_name_are_two_objects() {
     publish(&two, 2, &[("hello", &there)]);
     let node = Node::start(&[one.address(), two.address()], "");
     for (origin, body) in [(&one, &here), (&two, &there)] {
-        update(&node, origin);
+        fetch_metadata(&node, origin);
         assert!(get(&node, origin, "hello").body == *body);
     }
     assert!(get(&node, &one, "hello").body == here && get(&node, &two, "hello").body == there);
@@ -162,16 +162,16 @@ fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
     let origin = Origin::start();
     let (wrong, right) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &right)]);
-    origin.put(&pool("hello"), Page::new(wrong.clone()));
+    origin.put(&pool_path("hello"), Page::new(wrong.clone()));
     let node = Node::start(&[origin.address()], "");
     assert!(get(&node, &origin, "hello").body == wrong, "nothing is known of it yet");
-    update(&node, &origin);
-    origin.put(&pool("hello"), Page::new(right.clone()));
+    fetch_metadata(&node, &origin);
+    origin.put(&pool_path("hello"), Page::new(right.clone()));
     assert!(get(&node, &origin, "hello").body == right);
     // Publish new content under the same package name.
     let newest = content(3, 60_000);
     publish(&origin, 2, &[("hello", &newest)]);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     assert!(get(&node, &origin, "hello").body == newest);
 }
 
@@ -180,7 +180,7 @@ fn package_from_newer_unrequested_metadata_is_served_correctly() {
     let origin = Origin::start();
     publish(&origin, 1, &[("hello", &content(1, 50_000)), ("other", &content(2, 50_000))]);
     let node = Node::start(&[origin.address()], "");
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     // The client obtained the new metadata without using the node.
     let (longer, other) = (content(3, 60_000), content(4, 50_000));
     publish(&origin, 2, &[("hello", &longer), ("other", &other)]);
@@ -192,7 +192,7 @@ fn package_from_newer_unrequested_metadata_is_served_correctly() {
     // first.
     let same = content(5, 50_000);
     publish(&origin, 3, &[("hello", &longer), ("other", &same), ("third", &same)]);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     let newest = content(6, 50_000);
     publish(&origin, 4, &[("hello", &longer), ("other", &newest), ("third", &same)]);
     for _ in 0..2 {
@@ -200,7 +200,7 @@ fn package_from_newer_unrequested_metadata_is_served_correctly() {
     }
 
     // If the file does not match the newest metadata either, the client gets upstream's file.
-    origin.put(&pool("third"), Page::new(content(7, 70_000)));
+    origin.put(&pool_path("third"), Page::new(content(7, 70_000)));
     for _ in 0..2 {
         assert!(get(&node, &origin, "third").body == content(7, 70_000));
     }
@@ -212,14 +212,14 @@ fn metadata_updates_are_detected_although_the_date_never_changes() {
     let origin = Origin::start();
     let publish = |day: u8, body: &[u8]| {
         publish(&origin, day, &[("hello", body)]);
-        for path in [RELEASE, LIST, &pool("hello")] {
+        for path in [RELEASE_PATH, PACKAGES_PATH, &pool_path("hello")] {
             origin.put(path, Page { etag: None, ..origin.page(path).modified("Mon, 02 Jan 2023 03:04:05 GMT") });
         }
     };
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(1, &first);
     let node = Node::start(&[origin.address()], "");
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     assert!(get(&node, &origin, "hello").body == first);
     // The client obtained the new metadata without using the node.
     publish(2, &second);
@@ -232,15 +232,15 @@ fn conflicting_package_indexes_defer_to_upstream() {
     let (old, new) = (content(1, 50_000), content(2, 50_000));
     // Two suites share a pool, and one of them still lists the old content.
     publish(&origin, 2, &[("hello", &old)]);
-    for path in [RELEASE, LIST] {
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
         origin.put(&path.replace("stable", "frozen"), origin.page(path));
     }
     publish(&origin, 1, &[("hello", &new)]);
     let node = Node::start(&[origin.address()], "");
-    for path in [RELEASE, LIST] {
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
         assert_eq!(node.get(&origin.url(&path.replace("stable", "frozen"))).status, 200);
     }
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     for _ in 0..2 {
         assert!(get(&node, &origin, "hello").body == new);
     }
@@ -253,7 +253,7 @@ fn mutable_file_name_is_revalidated_on_every_request() {
     let path = "/flat/app_amd64.deb";
     for (day, validators) in [(1, true), (2, true), (3, false), (4, false)] {
         let body = content(day, 10_000);
-        let page = Page::new(body.clone()).modified(&format!("{} GMT", date(u8::try_from(day).unwrap())));
+        let page = Page::new(body.clone()).modified(&format!("{} GMT", http_date(u8::try_from(day).unwrap())));
         let page = if validators { page } else { page.without_validators() };
         origin.put(path, page.with_header("Cache-Control: public, max-age=31536000"));
         for _ in 0..2 {
@@ -274,7 +274,7 @@ fn package_removed_upstream_is_served_while_an_index_lists_it() {
     let node = Node::start(&[origin.address()], "");
     std::fs::write(dir.path().join("APKINDEX"), "P:b\nV:1.0-r0\nA:x86_64\nS:1000\n\n").unwrap();
     let index = dir.path().join("APKINDEX.tar.gz");
-    run(Command::new("tar").arg("-C").arg(dir.path()).arg("-czf").arg(&index).arg("APKINDEX"));
+    run_command(Command::new("tar").arg("-C").arg(dir.path()).arg("-czf").arg(&index).arg("APKINDEX"));
     let (index_path, package) = ("/v3/main/x86_64/APKINDEX.tar.gz", "/v3/main/x86_64/b-1.0-r0.apk");
     origin.put(index_path, Page::new(std::fs::read(&index).unwrap()));
     origin.put(package, Page::new(content(1, 1000)));
@@ -295,13 +295,13 @@ fn corrupt_mirror_is_detected_and_avoided() {
     }
     let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", bad.url("/d"), good.url("/d"));
     let node = Node::start(&[bad.address(), good.address()], &more);
-    update(&node, &bad);
+    fetch_metadata(&node, &bad);
     let mut tampered = small.clone();
     tampered[20_000] ^= 1;
-    bad.put(&pool("small"), Page::new(tampered));
+    bad.put(&pool_path("small"), Page::new(tampered));
     let mut tampered = large.clone();
     tampered[1_000_000] ^= 1;
-    bad.put(&pool("large"), Page::new(tampered));
+    bad.put(&pool_path("large"), Page::new(tampered));
 
     // Most of a large file is sent before its digest can be checked. The client sees a truncated response and retries.
     let first = get(&node, &bad, "large");
@@ -319,9 +319,9 @@ fn package_that_contradicts_its_index_is_aborted_once_then_passed_through() {
     let origin = Origin::start();
     let (listed, sent) = (content(1, 3_000_000), content(2, 3_000_000));
     publish(&origin, 1, &[("hello", &listed)]);
-    origin.put(&pool("hello"), Page::new(sent.clone()));
+    origin.put(&pool_path("hello"), Page::new(sent.clone()));
     let node = Node::start(&[origin.address()], "");
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     let first = get(&node, &origin, "hello");
     assert!(!first.complete && first.body.len() < sent.len() && node.objects().len() == 2, "{}", first.body.len());
     let second = get(&node, &origin, "hello");
@@ -336,12 +336,12 @@ fn wrong_bytes_of_a_small_package_reach_no_client() {
         publish(origin, 1, &[("small", &small)]);
     }
     let node = Node::start(&[bad.address(), good.address()], "");
-    update(&node, &bad);
+    fetch_metadata(&node, &bad);
     // The second mirror is not configured as an alternative, but it serves the same package index.
-    update(&node, &good);
+    fetch_metadata(&node, &good);
     let mut tampered = small.clone();
     tampered[20_000] ^= 1;
-    bad.put(&pool("small"), Page::new(tampered));
+    bad.put(&pool_path("small"), Page::new(tampered));
     let response = get(&node, &bad, "small");
     assert_eq!((response.status, response.body == small), (200, true));
     let health = node.request("GET", "/-/api/health", &node.address(), &[]);
@@ -355,20 +355,20 @@ fn listed_files_are_fetched_from_the_mirror_that_has_them() {
     for origin in [&lagging, &other] {
         publish(origin, 1, &[("hello", &body)]);
     }
-    lagging.remove(&pool("hello"));
+    lagging.remove(&pool_path("hello"));
     let node = Node::start(&[lagging.address(), other.address()], "");
-    update(&node, &lagging);
+    fetch_metadata(&node, &lagging);
     assert_eq!(get(&node, &lagging, "hello").status, 404, "nobody else is known to have it");
-    update(&node, &other);
+    fetch_metadata(&node, &other);
     let response = get(&node, &lagging, "hello");
     assert_eq!((response.status, response.body == body), (200, true));
     // A mirror whose version has a different length is skipped before any of its bytes are served.
     let (one, two) = (content(2, 70_000), content(3, 70_001));
     publish(&lagging, 2, &[("hello", &one)]);
     publish(&other, 2, &[("hello", &one)]);
-    lagging.put(&pool("hello"), Page::new(two));
-    update(&node, &lagging);
-    update(&node, &other);
+    lagging.put(&pool_path("hello"), Page::new(two));
+    fetch_metadata(&node, &lagging);
+    fetch_metadata(&node, &other);
     assert!(get(&node, &lagging, "hello").body == one);
 }
 
@@ -379,9 +379,9 @@ fn mirror_named_by_the_client_is_authoritative() {
     let node = Node::start(&[named.address(), other.address()], "");
     for origin in [&named, &other] {
         publish(origin, 1, &[("hello", &body)]);
-        update(&node, origin);
+        fetch_metadata(&node, origin);
     }
-    named.remove(&pool("hello"));
+    named.remove(&pool_path("hello"));
     other.set_down(true);
     assert_eq!(get(&node, &named, "hello").status, 404, "the client knows what to do then");
 }
@@ -392,16 +392,16 @@ fn malformed_metadata_passes_through_unchanged() {
     let body = content(1, 50_000);
     publish(&origin, 1, &[("hello", &body)]);
     let (release, list) = (b"Origin: nobody\n".to_vec(), b"no: list\nat all".to_vec());
-    origin.put(RELEASE, Page::new(release.clone()));
-    origin.put(LIST, Page::new(list.clone()));
+    origin.put(RELEASE_PATH, Page::new(release.clone()));
+    origin.put(PACKAGES_PATH, Page::new(list.clone()));
     let node = Node::start(&[origin.address()], "");
-    assert!(node.get(&origin.url(RELEASE)).body == release && node.get(&origin.url(LIST)).body == list);
+    assert!(node.get(&origin.url(RELEASE_PATH)).body == release && node.get(&origin.url(PACKAGES_PATH)).body == list);
     assert!(get(&node, &origin, "hello").body == body);
-    node.wait_for(|| node.status()["errors"][0]["what"] == origin.url(RELEASE));
+    node.wait_for(|| node.status()["errors"][0]["what"] == origin.url(RELEASE_PATH));
     assert!(node.log().contains("cannot parse the metadata"));
     // Binary garbage also passes through unchanged.
-    origin.put(RELEASE, Page::new(content(1, 100_000)));
-    assert_eq!(node.get_with(&origin.url(RELEASE), &["Cache-Control: max-age=0"]).body, content(1, 100_000));
+    origin.put(RELEASE_PATH, Page::new(content(1, 100_000)));
+    assert_eq!(node.get_with(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).body, content(1, 100_000));
 }
 
 /// Uses two mirrors of one repository, with one client for each.
@@ -410,10 +410,10 @@ fn uncacheable_metadata_invalidates_earlier_expected_checksums() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     publish(&origin, 1, &[("hello", &content(1, 100))]);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     publish(&origin, 2, &[("hello", &content(2, 200))]);
-    origin.put(RELEASE, origin.page(RELEASE).with_header("Cache-Control: no-store"));
-    for path in [RELEASE, LIST] {
+    origin.put(RELEASE_PATH, origin.page(RELEASE_PATH).with_header("Cache-Control: no-store"));
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
         let response = node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
         assert!(response.body == origin.page(path).body.to_vec(), "{path}");
     }
@@ -463,13 +463,13 @@ fn dnf_with_two_mirrors_causes_one_download() {
     let package = rpm_repository(tree.path());
     by_two_mirrors(&tree.path().join("repo"), &package, ".rpm", |node, origin, dir| {
         let lines = format!("baseurl=http://{}\nproxy=http://{}\n", origin.address(), node.address());
-        run(&mut dnf_install(&lines, dir));
+        run_command(&mut dnf_install(&lines, dir));
         dnf_has(dir)
     });
 }
 
 /// Publishes an RPM repository whose index lists `package`, if given.
-fn rpm_root(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
+fn repomd_xml(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
     let named = package.map(|(path, body)| {
         format!(
             "<package type=\"rpm\"><name>a</name><arch>x86_64</arch><version epoch=\"0\" ver=\"1\" rel=\"1\"/>\
@@ -490,8 +490,8 @@ fn rpm_root(origin: &Origin, base: &str, package: Option<(&str, &[u8])>) {
 #[test]
 fn packages_above_a_configured_repository_are_served() {
     let (origin, other) = (Origin::start(), Origin::start());
-    rpm_root(&origin, "/yum/repos/lab", None);
-    rpm_root(&other, "/other", None);
+    repomd_xml(&origin, "/yum/repos/lab", None);
+    repomd_xml(&other, "/other", None);
     let (body, others) = (content(1, 50_000), content(2, 50_000));
     origin.put("/yum/pool/a-1-1.x86_64.rpm", Page::new(body.clone()));
     other.put("/pool/a-1-1.x86_64.rpm", Page::new(others.clone()));
@@ -525,7 +525,7 @@ fn packages_above_their_repository_are_identified_by_its_index() {
     let node = Node::start(&[one.address(), two.address()], &more);
     let known = |repository: usize| node.status()["repos"][repository]["roots"][0]["packages"] == 1;
     for (origin, above) in [(&one, ""), (&two, "/x")] {
-        rpm_root(origin, &format!("{above}/yum/repos/lab"), Some(("../../pool/ab/a-1-1.x86_64.rpm", &body)));
+        repomd_xml(origin, &format!("{above}/yum/repos/lab"), Some(("../../pool/ab/a-1-1.x86_64.rpm", &body)));
         origin.put(&format!("{above}/yum/pool/ab/a-1-1.x86_64.rpm"), Page::new(body.clone()));
         for file in ["repomd.xml", "primary.xml"] {
             assert_eq!(node.get(&origin.url(&format!("{above}/yum/repos/lab/repodata/{file}"))).status, 200);
@@ -556,18 +556,18 @@ fn package_cached_without_its_index_is_not_fetched_again() {
     publish(&origin, 1, &[("hello", &hello), ("other", &other)]);
     let site = site_with(2, &origin, "");
     assert!(get(&site[0], &origin, "hello").body == hello);
-    update(&site[1], &origin);
+    fetch_metadata(&site[1], &origin);
     // Wait until the second node has learned that its peer holds the package.
     let only = ["Cache-Control: only-if-cached"];
-    site[1].wait_for(|| site[1].get_with(&origin.url(&pool("hello")), &only).status == 200);
+    site[1].wait_for(|| site[1].get_with(&origin.url(&pool_path("hello")), &only).status == 200);
     assert!(get(&site[1], &origin, "hello").body == hello);
     assert!(get(&site[1], &origin, "other").body == other);
-    site[0].wait_for(|| site[0].get_with(&origin.url(&pool("other")), &only).status == 200);
+    site[0].wait_for(|| site[0].get_with(&origin.url(&pool_path("other")), &only).status == 200);
     assert!(get(&site[0], &origin, "other").body == other);
     assert_eq!(origin.sent(".deb"), hello.len() + other.len());
     // Different content with the same name and length is not a match.
     publish(&origin, 2, &[("hello", &changed), ("other", &other)]);
-    update(&site[1], &origin);
+    fetch_metadata(&site[1], &origin);
     let response = get(&site[1], &origin, "hello");
     assert!(response.complete && response.body == changed);
 }
@@ -590,7 +590,7 @@ fn packages_in_a_pacman_database_are_found_as_soon_as_it_arrives() {
         std::fs::write(entry.join("desc"), desc).unwrap();
         let database = dir.path().join("lab.db");
         let mut tar = Command::new("tar");
-        run(tar.arg("-C").arg(dir.path()).arg("-czf").arg(&database).arg(entry.file_name().unwrap()));
+        run_command(tar.arg("-C").arg(dir.path()).arg("-czf").arg(&database).arg(entry.file_name().unwrap()));
         let (root, package) = (format!("/{number}/lab.db"), format!("/{number}/{file}"));
         for origin in [&one, &two] {
             origin.put(&root, Page::new(std::fs::read(&database).unwrap()));
@@ -615,14 +615,16 @@ fn wrong_package_index_does_not_corrupt_the_cache() {
     let (right, wrong) = (content(1, 300_000), content(2, 300_000));
     // Two suites share a pool, and one of them lists a digest that was never correct.
     publish(&origin, 1, &[("hello", &wrong)]);
-    for path in [RELEASE, LIST] {
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
         origin.put(&path.replace("stable", "broken"), origin.page(path));
     }
     publish(&origin, 1, &[("hello", &right)]);
     let node = Node::start(&[origin.address()], "");
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     let mut connection = Connection::open(&node.address());
-    for path in [RELEASE.replace("stable", "broken"), LIST.replace("stable", "broken"), pool("hello")] {
+    for path in
+        [RELEASE_PATH.replace("stable", "broken"), PACKAGES_PATH.replace("stable", "broken"), pool_path("hello")]
+    {
         connection.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path), origin.address()));
         let response = connection.read_response(false).unwrap();
         assert!(
@@ -647,7 +649,7 @@ fn generated_metalink_names_the_current_metadata() {
         |root: &[u8]| String::from_utf8(list()).unwrap().contains(&format!("<hash type=\"sha256\">{}", sha256(root)));
     assert!(names(&std::fs::read(&root).unwrap()));
     let dir = TempDir::new().unwrap();
-    run(&mut dnf_install(&format!("metalink=http://{}/-/metalink/lab", node.address()), dir.path()));
+    run_command(&mut dnf_install(&format!("metalink=http://{}/-/metalink/lab", node.address()), dir.path()));
     assert!(dnf_has(dir.path()) == package);
     // If the mirror is down, the metalink is not delayed for long and describes the cached metadata.
     origin.set_down(true);

@@ -11,7 +11,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use super::clients::{apt_command, dnf_command, run};
+use super::clients::{apt_command, dnf_command, run_command};
 use super::site::site_at;
 
 /// The clients run for at least this long, and until each has received `GENERATIONS` generations.
@@ -22,7 +22,7 @@ const GENERATIONS: usize = 5;
 const INTERVAL: Duration = Duration::from_millis(1500);
 
 /// A generation's packages are deleted after this many newer generations, once all clients have moved on.
-const KEPT: u64 = 6;
+const GENERATIONS_KEPT: u64 = 6;
 
 const NAMES: [&str; 3] = ["im-a", "im-b", "im-c"];
 
@@ -50,7 +50,7 @@ fn packages(generation: u64, form: &str, dir: &str) -> Vec<(String, Vec<u8>)> {
     NAMES.iter().map(one).collect()
 }
 
-fn deb(number: u64, key: &Key) -> Generation {
+fn deb_generation(number: u64, key: &Key) -> Generation {
     let packages = packages(number, "deb", "/d/pool");
     let paragraph = |((path, body), name): (&(String, Vec<u8>), &&str)| {
         let (path, size, sha) = (&path[3..], body.len(), sha256(body));
@@ -60,7 +60,7 @@ fn deb(number: u64, key: &Key) -> Generation {
     };
     let list: String = packages.iter().zip(&NAMES).map(paragraph).collect();
     let name = "main/binary-amd64/Packages";
-    let date = run(Command::new("date").args(["-u", "-R", "-d", &format!("2025-11-01 +{number} minutes")]));
+    let date = run_command(Command::new("date").args(["-u", "-R", "-d", &format!("2025-11-01 +{number} minutes")]));
     let release = format!(
         "Origin: test\nSuite: stable\nCodename: stable\nComponents: main\nArchitectures: amd64\nDate: {}UTC\nSHA256:\n {} {} {name}\n",
         date.trim().trim_end_matches("+0000"),
@@ -74,7 +74,7 @@ fn deb(number: u64, key: &Key) -> Generation {
     }
 }
 
-fn rpm(number: u64, _: &Key) -> Generation {
+fn rpm_generation(number: u64, _: &Key) -> Generation {
     let packages = packages(number, "rpm", "/r/Packages");
     let package = |((path, body), name): (&(String, Vec<u8>), &&str)| {
         let (path, size, sha) = (&path[3..], body.len(), sha256(body));
@@ -108,7 +108,7 @@ impl Key {
     pub(super) fn new() -> Self {
         let home = TempDir::new().unwrap();
         let key = Self(home);
-        run(key.gpg().args([
+        run_command(key.gpg().args([
             "--passphrase",
             "",
             "--quick-generate-key",
@@ -140,25 +140,25 @@ impl Key {
     }
 
     /// Returns a detached signature of `text`.
-    pub(super) fn detached(&self, text: &str) -> Vec<u8> {
+    pub(super) fn sign_detached(&self, text: &str) -> Vec<u8> {
         let (plain, signature) = (self.0.path().join("text"), self.0.path().join("text.sig"));
         std::fs::write(&plain, text).unwrap();
-        run(self.gpg().args(["--armor", "--output"]).arg(&signature).arg("--detach-sign").arg(&plain));
+        run_command(self.gpg().args(["--armor", "--output"]).arg(&signature).arg("--detach-sign").arg(&plain));
         std::fs::read(signature).unwrap()
     }
 
     /// Returns a detached signature of `text` in binary form.
-    pub(super) fn detached_binary(&self, text: &str) -> Vec<u8> {
+    pub(super) fn sign_detached_binary(&self, text: &str) -> Vec<u8> {
         let (plain, signature) = (self.0.path().join("text"), self.0.path().join("text.bin"));
         std::fs::write(&plain, text).unwrap();
-        run(self.gpg().arg("--output").arg(&signature).arg("--detach-sign").arg(&plain));
+        run_command(self.gpg().arg("--output").arg(&signature).arg("--detach-sign").arg(&plain));
         std::fs::read(signature).unwrap()
     }
 
     pub(super) fn clear_sign(&self, text: &str) -> Vec<u8> {
         let (plain, signed) = (self.0.path().join("text"), self.0.path().join("text.asc"));
         std::fs::write(&plain, text).unwrap();
-        run(self.gpg().arg("--output").arg(&signed).arg("--clear-sign").arg(&plain));
+        run_command(self.gpg().arg("--output").arg(&signed).arg("--clear-sign").arg(&plain));
         std::fs::read(signed).unwrap()
     }
 }
@@ -223,7 +223,7 @@ fn publish(
         // Keep packages that a client may still need, because the node cannot serve an uncached file that no mirror
         // has.
         let needed = clients.iter().map(|client| client.latest.load(Ordering::SeqCst)).min().unwrap();
-        while oldest < needed && oldest + KEPT <= number {
+        while oldest < needed && oldest + GENERATIONS_KEPT <= number {
             for origin in origins {
                 NAMES.iter().for_each(|name| origin.remove(&format!("{dir}/{}", file(name, oldest, form))));
             }
@@ -255,9 +255,9 @@ fn client(is_over: &AtomicBool, progress: &Progress, once: impl Fn() -> Vec<(Str
     got
 }
 
-fn taken(dir: &Path) -> Vec<(String, Vec<u8>)> {
+fn downloaded_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
     let files: Vec<PathBuf> =
-        super::clients::find(dir, ".deb").into_iter().chain(super::clients::find(dir, ".rpm")).collect();
+        super::clients::find_files(dir, ".deb").into_iter().chain(super::clients::find_files(dir, ".rpm")).collect();
     let read = |path: &PathBuf| {
         let bytes = std::fs::read(path).unwrap();
         std::fs::remove_file(path).unwrap();
@@ -313,21 +313,21 @@ fn hammer(
 
 #[test]
 fn apt_never_fails_while_a_repository_is_republished() {
-    hammer("deb", deb, |node, origin, dir, key| {
+    hammer("deb", deb_generation, |node, origin, dir, key| {
         let sources =
             format!("deb [arch=amd64 signed-by={}] {} stable main\n", key.public().display(), origin.url("/d"));
         let proxy = format!("http://{node}");
-        run(apt_command(&sources, &proxy, dir).arg("update").args(["-o", "APT::Update::Error-Mode=any"]));
-        run(apt_command(&sources, &proxy, dir).arg("download").args(NAMES));
-        taken(dir)
+        run_command(apt_command(&sources, &proxy, dir).arg("update").args(["-o", "APT::Update::Error-Mode=any"]));
+        run_command(apt_command(&sources, &proxy, dir).arg("download").args(NAMES));
+        downloaded_files(dir)
     });
 }
 
 #[test]
 fn dnf_never_fails_while_a_repository_is_republished() {
-    hammer("rpm", rpm, |node, origin, dir, _| {
+    hammer("rpm", rpm_generation, |node, origin, dir, _| {
         let lines = format!("baseurl={}\nproxy=http://{node}\n", origin.url("/r"));
-        run(dnf_command(&lines, dir).args(["--refresh", "install", "--downloadonly"]).args(NAMES));
-        taken(&dir.join("cache"))
+        run_command(dnf_command(&lines, dir).args(["--refresh", "install", "--downloadonly"]).args(NAMES));
+        downloaded_files(&dir.join("cache"))
     });
 }

@@ -8,18 +8,18 @@ use imirror_tests::http::{Connection, request};
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-const DEB: &str = "/pool/a_1.0_amd64.deb";
+const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 
 #[test]
 fn proxy_and_mirror_path_are_one_object() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let body = content(1, 100_000);
-    origin.put(DEB, Page::new(body.clone()));
-    let path = format!("/{}{DEB}", origin.address());
+    origin.put(DEB_PATH, Page::new(body.clone()));
+    let path = format!("/{}{DEB_PATH}", origin.address());
     assert_eq!(request(&node.address(), "GET", &path, &node.address(), &[]).body, body);
-    assert_eq!(node.get(&origin.url(DEB)).body, body);
-    assert_eq!(origin.sent(DEB), body.len());
+    assert_eq!(node.get(&origin.url(DEB_PATH)).body, body);
+    assert_eq!(origin.sent(DEB_PATH), body.len());
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn unauthorised_client_gets_an_explanation() {
 fn loops_are_refused() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    assert_eq!(node.get_with(&origin.url(DEB), &["Via: 1.1 squid, 1.1 lab1 (imirror)"]).status, 508);
+    assert_eq!(node.get_with(&origin.url(DEB_PATH), &["Via: 1.1 squid, 1.1 lab1 (imirror)"]).status, 508);
     assert_eq!(node.get(&format!("http://{}/a.deb", node.address())).status, 403);
 }
 

@@ -13,7 +13,7 @@ use imirror_tests::sha256;
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
 
-use crate::clients::{deb_repository, run};
+use crate::clients::{deb_repository, run_command};
 use crate::republished::Key;
 
 /// The distribution that provides a client's programs.
@@ -76,7 +76,7 @@ impl Machine {
     /// Runs a shell script in the system and returns its output.
     pub(super) fn sh(&self, lines: &str) -> String {
         let mut command = self.namespace.command("chroot");
-        run(command.arg(self.dir.path().join("all")).args(["sh", "-ec", lines]))
+        run_command(command.arg(self.dir.path().join("all")).args(["sh", "-ec", lines]))
     }
 
     /// Translates a path in the system to one that the test process can open.
@@ -372,8 +372,8 @@ fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
     let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
     for place in [TOKEN, "unsigned", "password", "public", "target"] {
         let served = tree.path().join("served").join(place);
-        run(std::process::Command::new("mkdir").arg("-p").arg(served.parent().unwrap()));
-        run(std::process::Command::new("cp").arg("-r").arg(tree.path().join("repo")).arg(served));
+        run_command(std::process::Command::new("mkdir").arg("-p").arg(served.parent().unwrap()));
+        run_command(std::process::Command::new("cp").arg("-r").arg(tree.path().join("repo")).arg(served));
     }
     origin.put_tree(&tree.path().join("served"));
     for path in ["/dists/stable/InRelease", PACKAGES, PACKAGE] {

@@ -27,7 +27,7 @@ impl Site {
         let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
         origin.put_tree(&files.path().join("repo"));
         let root = String::from_utf8(origin.page(ROOT).body.to_vec()).unwrap();
-        origin.put(&format!("{ROOT}.asc"), Page::new(key.detached(&root)));
+        origin.put(&format!("{ROOT}.asc"), Page::new(key.sign_detached(&root)));
         let bundle = files.path().join("bundle.pem");
         std::fs::write(&bundle, authority.pem()).unwrap();
         let node = Node::new(free_port(), &[origin.address()], "");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use imirror_tests::node::Node;
 use tempfile::TempDir;
 
-use crate::clients::run;
+use crate::clients::run_command;
 use crate::setup::{APT_SETTINGS, Machine, System};
 
 /// Counts the package requests that have not received a response yet, whether they are pipelined or on separate connections.
@@ -113,7 +113,7 @@ impl Lab {
     /// `build` creates the repository. In `files`, MIRROR is replaced with the mirror's address.
     fn new(system: System, family: &str, build: &str, files: &[(&str, &str)], download: &'static str) -> Self {
         let directory = TempDir::new().unwrap();
-        run(Command::new("sh").args(["-ec", build]).current_dir(directory.path()));
+        run_command(Command::new("sh").args(["-ec", build]).current_dir(directory.path()));
         let (mirror, node) = (CountingServer::start(directory.path()), CountingServer::start(directory.path()));
         let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("MIRROR", &mirror.address))).collect();
         let client = Machine::of(system, &files);

@@ -11,7 +11,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::sha256;
 use tempfile::TempDir;
 
-use crate::clients::{pacman_repository, rpm_repository, run};
+use crate::clients::{pacman_repository, rpm_repository, run_command};
 use crate::setup::System;
 use crate::setup_wrappers::{GLIBC, package_that_adds_others};
 
@@ -309,7 +309,7 @@ fn plugin_is_installed_through_the_node_and_replaces_the_workarounds() {
     std::fs::write(tree.path().join("spec"), SPEC).unwrap();
     let build = "rpmbuild -bb --quiet --define \"_topdir $PWD/build\" --define \"system $0\" spec
         mkdir -p served/plugin; mv build/RPMS/*/* served/plugin/actions-1-1.rpm; createrepo_c -q served/plugin";
-    run(Command::new("sh").args(["-ec", build]).arg(System::Today.root()).current_dir(&tree));
+    run_command(Command::new("sh").args(["-ec", build]).arg(System::Today.root()).current_dir(&tree));
     site.origin.put_tree(&tree.path().join("served"));
     site.client.shell(REMOVE_PLUGIN);
     let installs = || {

@@ -13,7 +13,7 @@ use imirror_tests::sha256;
 use imirror_tests::tls::Authority;
 use tempfile::TempDir;
 
-use crate::clients::{pacman_repository, rpm_repository, run};
+use crate::clients::{pacman_repository, rpm_repository, run_command};
 use crate::republished::Key;
 use crate::setup::{Machine, PACMAN, SilentNode, System};
 
@@ -58,7 +58,7 @@ impl Lab {
         let machine = Machine::of(self.system, &files);
         if self.system == System::Today {
             // Copy the keys, because only a client based on this machine's own files can already see them.
-            run(Command::new("cp").args(["-r", "--parents", tree]).arg(machine.path("/")));
+            run_command(Command::new("cp").args(["-r", "--parents", tree]).arg(machine.path("/")));
         }
         machine.sh("[ ! -e /usr/sbin/apk ] || chmod 755 /usr/sbin/apk; [ ! -d /etc/pacman.d/gnupg ] || chmod 700 /etc/pacman.d/gnupg");
         let output =
@@ -126,8 +126,11 @@ const ZYPPER: &str = "zypper --non-interactive --gpg-auto-import-keys --releasev
 fn signed_rpm_repository(tree: &Path) -> PathBuf {
     let (package, key) = (rpm_repository(tree), Key::new());
     let list = tree.join("repo/repodata/repomd.xml");
-    std::fs::write(tree.join("repo/repodata/repomd.xml.asc"), key.detached(&std::fs::read_to_string(&list).unwrap()))
-        .unwrap();
+    std::fs::write(
+        tree.join("repo/repodata/repomd.xml.asc"),
+        key.sign_detached(&std::fs::read_to_string(&list).unwrap()),
+    )
+    .unwrap();
     std::fs::copy(key.public_armoured(), tree.join("key.asc")).unwrap();
     package
 }
@@ -275,7 +278,7 @@ pub(super) fn package_that_adds_others(tree: &Path) -> PathBuf {
         os.execute('ZYPP_READONLY_HACK=1 /usr/bin/zypper addrepo --disable dir:/srv/other other')\n";
     std::fs::write(tree.join("more.spec"), SPEC).unwrap();
     let build = "rpmbuild -bb --quiet --define \"_topdir $PWD/build\" more.spec; mkdir repo; mv build/RPMS/*/* repo";
-    run(Command::new("sh").args(["-ec", build]).current_dir(tree));
+    run_command(Command::new("sh").args(["-ec", build]).current_dir(tree));
     tree.join("repo/more-1-1.noarch.rpm")
 }
 
@@ -330,7 +333,7 @@ fn signed_pacman_repository(tree: &Path) -> PathBuf {
     let home = key.public().parent().unwrap().to_owned();
     let mut gpg = Command::new("gpg");
     gpg.arg("--homedir").arg(&home).args(["--batch", "--quiet", "--detach-sign"]).arg(tree.join("repo/lab.db"));
-    run(&mut gpg);
+    run_command(&mut gpg);
     std::fs::create_dir(tree.join("gnupg")).unwrap();
     std::fs::copy(key.public(), tree.join("gnupg/pubring.gpg")).unwrap();
     std::fs::copy(home.join("trustdb.gpg"), tree.join("gnupg/trustdb.gpg")).unwrap();
@@ -456,7 +459,7 @@ tar --format=ustar -czf index APKINDEX; signed index >$folder/APKINDEX.tar.gz
 "#;
 
 fn apk_repository(tree: &Path) -> PathBuf {
-    run(Command::new("sh").args(["-ec", APK_REPOSITORY]).current_dir(tree));
+    run_command(Command::new("sh").args(["-ec", APK_REPOSITORY]).current_dir(tree));
     tree.join("repo/v3.20/main/x86_64/second-1.0-r0.apk")
 }
 

@@ -5,13 +5,13 @@ use imirror_tests::http::{Connection, Response, request};
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-const PAGE: &str = "/site/page.html";
+const PAGE_PATH: &str = "/site/page.html";
 const FRESH: &str = "Cache-Control: max-age=600";
 /// Headers of a response that is older than its one-minute freshness lifetime.
 const STALE: &str = "Cache-Control: max-age=60\r\nAge: 100";
 const RFC9111: &str = "[freshness]\nother = \"rfc9111\"\n";
 
-fn pair() -> (Origin, Node) {
+fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], RFC9111);
     (origin, node)
@@ -31,7 +31,7 @@ fn open(node: &Node, url: &str) -> Connection {
     connection
 }
 
-fn text(response: &Response) -> &str {
+fn body_text(response: &Response) -> &str {
     std::str::from_utf8(&response.body).unwrap()
 }
 
@@ -57,23 +57,23 @@ fn request_count(origin: &Origin, node: &Node, path: &str, times: usize) -> usiz
 
 #[test]
 fn fresh_response_is_not_requested_again() {
-    let (origin, mut node) = pair();
-    origin.put(PAGE, page("page", FRESH).with_header("X-Any: 1").with_header("Age: 7"));
-    let url = origin.url(PAGE);
+    let (origin, mut node) = start_origin_and_node();
+    origin.put(PAGE_PATH, page("page", FRESH).with_header("X-Any: 1").with_header("Age: 7"));
+    let url = origin.url(PAGE_PATH);
     let first = node.get(&url);
-    assert_eq!((first.status, text(&first), first.header("x-any")), (200, "page", Some("1")));
+    assert_eq!((first.status, body_text(&first), first.header("x-any")), (200, "page", Some("1")));
     assert!(first.header("cache-status").unwrap().contains("fwd=uri-miss; stored"), "{first:?}");
     for _ in 0..3 {
         let again = node.get(&url);
-        assert_eq!((again.status, text(&again), again.header("x-any")), (200, "page", Some("1")));
+        assert_eq!((again.status, body_text(&again), again.header("x-any")), (200, "page", Some("1")));
         assert!(again.header("cache-status").unwrap().starts_with("lab1; hit"), "{again:?}");
         assert!(age(&again) >= 7 && again.header("date").is_some(), "{again:?}");
     }
     // The response is still fresh after a restart.
     node.stop();
     node.run();
-    assert_eq!(text(&node.get(&url)), "page");
-    assert_eq!(origin.requests(PAGE).len(), 1);
+    assert_eq!(body_text(&node.get(&url)), "page");
+    assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     let lookup = node.command(&["lookup", &url]).output().unwrap();
     let words = String::from_utf8(lookup.stdout).unwrap();
     assert!(words.contains("serve it from the cache without contacting upstream"), "{words}");
@@ -84,7 +84,7 @@ fn fresh_response_is_not_requested_again() {
 
 #[test]
 fn uncacheable_response_is_not_stored() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let lines = [
         "Cache-Control: no-store, max-age=600",
         "Cache-Control: private, max-age=600",
@@ -100,11 +100,11 @@ fn uncacheable_response_is_not_stored() {
     origin.put("/useless.html", page("x", "Cache-Control: no-cache").without_validators());
     assert_eq!(request_count(&origin, &node, "/useless.html", 3), 3);
     // The client forbids storing the response.
-    origin.put(PAGE, page("page", FRESH));
+    origin.put(PAGE_PATH, page("page", FRESH));
     for _ in 0..2 {
-        node.get_with(&origin.url(PAGE), &["Cache-Control: no-store"]);
+        node.get_with(&origin.url(PAGE_PATH), &["Cache-Control: no-store"]);
     }
-    assert_eq!(origin.requests(PAGE).len(), 2);
+    assert_eq!(origin.requests(PAGE_PATH).len(), 2);
     assert!(node.objects().is_empty());
     // A public response is stored without its cookie and private headers. Only the first client receives those.
     let control = "Cache-Control: public, max-age=600, private=\"X-Token\", no-cache=\"X-Once\"";
@@ -121,7 +121,7 @@ fn uncacheable_response_is_not_stored() {
 
 #[test]
 fn statuses_are_stored_with_their_headers() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     origin.put("/moved", page("", FRESH).with_status(301).with_header("Location: /elsewhere"));
     origin.put("/gone", page("gone", FRESH).with_status(404));
     origin.put("/found", Page::new(vec![]).with_status(302).with_header("Location: /elsewhere"));
@@ -132,7 +132,7 @@ fn statuses_are_stored_with_their_headers() {
         // Ranges and preconditions do not apply to a cached error response.
         let since = "If-Modified-Since: Tue, 03 Jan 2023 03:04:05 GMT";
         let gone = node.get_with(&origin.url("/gone"), &["Range: bytes=0-1", since]);
-        assert_eq!((gone.status, text(&gone)), (404, "gone"));
+        assert_eq!((gone.status, body_text(&gone)), (404, "gone"));
         assert_eq!(node.get(&origin.url("/found")).status, 302);
     }
     let asked = |path| origin.requests(path).len();
@@ -141,31 +141,31 @@ fn statuses_are_stored_with_their_headers() {
 
 #[test]
 fn stale_response_is_revalidated_and_a_304_updates_its_headers() {
-    let (origin, node) = pair();
-    origin.put(PAGE, page("page", STALE).with_header("X-Any: 1"));
-    let url = origin.url(PAGE);
+    let (origin, node) = start_origin_and_node();
+    origin.put(PAGE_PATH, page("page", STALE).with_header("X-Any: 1"));
+    let url = origin.url(PAGE_PATH);
     node.get(&url);
-    origin.put(PAGE, page("page", FRESH).with_header("X-Any: 2").with_header("Content-Type: text/plain"));
+    origin.put(PAGE_PATH, page("page", FRESH).with_header("X-Any: 2").with_header("Content-Type: text/plain"));
     let validated = node.get(&url);
-    assert_eq!((validated.status, text(&validated), validated.header("x-any")), (200, "page", Some("2")));
-    let seen = origin.requests(PAGE);
+    assert_eq!((validated.status, body_text(&validated), validated.header("x-any")), (200, "page", Some("2")));
+    let seen = origin.requests(PAGE_PATH);
     assert!(seen[1].headers.contains_key("if-none-match") && seen[1].headers.contains_key("if-modified-since"));
-    assert_eq!((origin.sent(PAGE), seen.len()), (4, 2));
+    assert_eq!((origin.sent(PAGE_PATH), seen.len()), (4, 2));
     // The response is now fresh and has the updated headers.
     let hit = node.get(&url);
-    assert_eq!((hit.header("x-any"), origin.requests(PAGE).len()), (Some("2"), 2));
+    assert_eq!((hit.header("x-any"), origin.requests(PAGE_PATH).len()), (Some("2"), 2));
     assert!(age(&hit) < 100, "{hit:?}");
     // A new version replaces the cached one.
     assert_eq!(node.get_with(&url, &["Cache-Control: no-cache"]).status, 200);
-    origin.put(PAGE, page("another", FRESH));
-    assert_eq!(text(&node.get_with(&url, &["Pragma: no-cache"])), "another");
-    assert_eq!(text(&node.get(&url)), "another");
-    assert_eq!(origin.requests(PAGE).len(), 4);
+    origin.put(PAGE_PATH, page("another", FRESH));
+    assert_eq!(body_text(&node.get_with(&url, &["Pragma: no-cache"])), "another");
+    assert_eq!(body_text(&node.get(&url)), "another");
+    assert_eq!(origin.requests(PAGE_PATH).len(), 4);
 }
 
 #[test]
 fn a_304_is_stored_only_if_it_can_be_shared() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     for (i, control) in ["private, max-age=600", "no-store, max-age=600"].iter().enumerate() {
         let path = format!("/{i}.html");
         origin.put(&path, page("page", STALE));
@@ -173,7 +173,7 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
         origin.put(&path, page("page", &format!("Cache-Control: {control}")));
         for _ in 0..3 {
             let before = origin.requests(&path).len();
-            assert_eq!(text(&node.get(&origin.url(&path))), "page");
+            assert_eq!(body_text(&node.get(&origin.url(&path))), "page");
             assert!(origin.requests(&path).len() > before, "{control}");
         }
     }
@@ -186,12 +186,12 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
             let (sent, line) = (origin.sent(path), format!("Cache-Control: {control}"));
             origin.put(path, page(headers, &line).with_header("X-User: bob"));
             let bobs = node.get_with(&url, &[headers]);
-            assert_eq!((text(&bobs), bobs.header("x-user"), origin.sent(path)), (headers, Some("bob"), sent));
+            assert_eq!((body_text(&bobs), bobs.header("x-user"), origin.sent(path)), (headers, Some("bob"), sent));
             assert!(age(&bobs) < 100, "{bobs:?}");
             origin.put(path, page(headers, FRESH));
             let before = origin.requests(path).len();
             let others = node.get(&url);
-            assert_eq!((text(&others), others.header("x-user")), (headers, None));
+            assert_eq!((body_text(&others), others.header("x-user")), (headers, None));
             assert_eq!(origin.requests(path).len() - before, asked, "{path} {headers}");
         }
     }
@@ -199,40 +199,40 @@ fn a_304_is_stored_only_if_it_can_be_shared() {
 
 #[test]
 fn variants_are_distinguished_and_bounded() {
-    let (origin, node) = pair();
-    let url = origin.url(PAGE);
+    let (origin, node) = start_origin_and_node();
+    let url = origin.url(PAGE_PATH);
     let get = |coding: &str, language: &str| {
         let headers = [format!("Accept-Encoding: {coding}"), format!("Accept-Language: {language}")];
         let headers: Vec<_> = headers.iter().map(String::as_str).collect();
         node.get_with(&url, &headers)
     };
-    let put = |text: &str, vary: &str| origin.put(PAGE, page(text, FRESH).with_header(vary));
+    let put = |text: &str, vary: &str| origin.put(PAGE_PATH, page(text, FRESH).with_header(vary));
     put("gzipped", "Vary: Accept-Encoding");
-    assert_eq!(text(&get("gzip, br", "de")), "gzipped");
+    assert_eq!(body_text(&get("gzip, br", "de")), "gzipped");
     put("plain", "Vary: Accept-Encoding");
-    assert_eq!(text(&get("identity", "de")), "plain");
+    assert_eq!(body_text(&get("identity", "de")), "plain");
     for language in ["de", "en"] {
-        assert_eq!(text(&get("BR,gzip", language)), "gzipped");
-        assert_eq!(text(&get("identity", language)), "plain");
+        assert_eq!(body_text(&get("BR,gzip", language)), "gzipped");
+        assert_eq!(body_text(&get("identity", language)), "plain");
     }
-    assert_eq!(origin.requests(PAGE).len(), 2);
+    assert_eq!(origin.requests(PAGE_PATH).len(), 2);
     // When `Vary` gains another header, all variants are fetched again.
     put("gallisch", "Vary: Accept-Encoding, Accept-Language");
-    assert_eq!(text(&get("zstd", "fr")), "gallisch");
+    assert_eq!(body_text(&get("zstd", "fr")), "gallisch");
     put("Germanic", "Vary: Accept-Encoding, Accept-Language");
-    assert_eq!(text(&get("gzip, br", "de")), "Germanic");
-    assert_eq!((text(&get("zstd", "fr")), text(&get("gzip, br", "de"))), ("gallisch", "Germanic"));
-    assert_eq!(origin.requests(PAGE).len(), 4);
+    assert_eq!(body_text(&get("gzip, br", "de")), "Germanic");
+    assert_eq!((body_text(&get("zstd", "fr")), body_text(&get("gzip, br", "de"))), ("gallisch", "Germanic"));
+    assert_eq!(origin.requests(PAGE_PATH).len(), 4);
     // When the variant limit is exceeded, the oldest variants are evicted.
     put("many", "Vary: Accept-Encoding");
     for i in 0..20 {
         get(&format!("coding-{i}"), "de");
     }
-    let before = origin.requests(PAGE).len();
+    let before = origin.requests(PAGE_PATH).len();
     get("coding-19", "de");
-    assert_eq!(origin.requests(PAGE).len(), before);
+    assert_eq!(origin.requests(PAGE_PATH).len(), before);
     get("coding-0", "de");
-    assert_eq!(origin.requests(PAGE).len(), before + 1);
+    assert_eq!(origin.requests(PAGE_PATH).len(), before + 1);
     // Even without `Vary`, encoded content is not served to a client that does not accept the encoding.
     origin.put("/coded", page("\x1f", FRESH).with_header("Content-Encoding: gzip"));
     node.get_with(&origin.url("/coded"), &["Accept-Encoding: gzip"]);
@@ -244,10 +244,10 @@ fn variants_are_distinguished_and_bounded() {
 
 #[test]
 fn conditional_and_range_requests_are_served_from_the_cache() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 300_000);
-    origin.put(PAGE, Page::new(body.clone()).with_header(FRESH));
-    let url = origin.url(PAGE);
+    origin.put(PAGE_PATH, Page::new(body.clone()).with_header(FRESH));
+    let url = origin.url(PAGE_PATH);
     let first = node.get(&url);
     let tag = first.header("etag").unwrap().to_owned();
     let status = |headers: &[&str]| node.get_with(&url, headers).status;
@@ -263,7 +263,7 @@ fn conditional_and_range_requests_are_served_from_the_cache() {
     assert!(node.get_with(&url, &["Range: bytes=100-199", "If-Range: \"x\""]).body == body);
     let head = send(&node, "HEAD", &url, &["Range: bytes=0-1"]);
     assert_eq!((head.status, head.header("content-length"), head.header("etag")), (200, Some("300000"), Some(&*tag)));
-    assert_eq!(origin.requests(PAGE).len(), 1);
+    assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     // On a miss, a range request fetches the whole file only if the range covers all of it.
     origin.put("/big", Page::new(body.clone()).with_header(FRESH));
     let url = origin.url("/big");
@@ -278,22 +278,22 @@ fn conditional_and_range_requests_are_served_from_the_cache() {
 
 #[test]
 fn preconditions_apply_to_unshareable_responses() {
-    let (origin, node) = pair();
-    origin.put(PAGE, page("page", STALE));
-    let url = origin.url(PAGE);
+    let (origin, node) = start_origin_and_node();
+    origin.put(PAGE_PATH, page("page", STALE));
+    let url = origin.url(PAGE_PATH);
     let condition = format!("If-Match: {}", node.get(&url).header("etag").unwrap());
-    origin.put(PAGE, page("another", "Cache-Control: no-store"));
+    origin.put(PAGE_PATH, page("another", "Cache-Control: no-store"));
     node.get_with(&url, &[&condition]);
-    assert_eq!(origin.requests(PAGE).last().unwrap().headers.get("if-match"), Some(&condition[10..].to_owned()));
+    assert_eq!(origin.requests(PAGE_PATH).last().unwrap().headers.get("if-match"), Some(&condition[10..].to_owned()));
 }
 
 #[test]
 fn contradicting_head_response_invalidates_the_cached_copy() {
-    let (origin, node) = pair();
-    origin.put(PAGE, page("page", "Cache-Control: max-age=60, stale-if-error=600\r\nAge: 100"));
-    let url = origin.url(PAGE);
+    let (origin, node) = start_origin_and_node();
+    origin.put(PAGE_PATH, page("page", "Cache-Control: max-age=60, stale-if-error=600\r\nAge: 100"));
+    let url = origin.url(PAGE_PATH);
     node.get(&url);
-    origin.put(PAGE, page("another", FRESH));
+    origin.put(PAGE_PATH, page("another", FRESH));
     assert_eq!(send(&node, "HEAD", &url, &[]).header("content-length"), Some("7"));
     origin.set_down(true);
     assert_eq!(node.get(&url).status, 502);
@@ -301,7 +301,7 @@ fn contradicting_head_response_invalidates_the_cached_copy() {
 
 #[test]
 fn unsafe_method_invalidates_the_cached_copy() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let paths = ["/form", "/list", "/list-of-all", "/kept"];
     for path in paths {
         origin.put(path, page("old", FRESH).with_header("Vary: Accept-Language"));
@@ -323,7 +323,7 @@ fn unsafe_method_invalidates_the_cached_copy() {
     origin.put("/kept", page("x", FRESH).with_misbehaviour(Misbehaviour::Status(409)));
     assert_eq!(send(&node, "PUT", &origin.url("/kept"), &["Content-Length: 3\r\n\r\nabc"]).status, 409);
     assert_eq!(send(&node, "OPTIONS", &origin.url("/kept"), &[]).status, 409);
-    assert_eq!(text(&node.get_with(&origin.url("/kept"), &["Accept-Language: de"])), "old");
+    assert_eq!(body_text(&node.get_with(&origin.url("/kept"), &["Accept-Language: de"])), "old");
 }
 
 #[test]
@@ -336,9 +336,9 @@ fn package_changed_through_the_node_is_requested_again() {
         origin.put(path, page("old", FRESH));
         node.get(&url);
         origin.put(path, page("new", FRESH));
-        assert_eq!(text(&node.get(&url)), "old", "it does not change of itself");
+        assert_eq!(body_text(&node.get(&url)), "old", "it does not change of itself");
         assert_eq!(send(&node, "PUT", &url, &["Content-Length: 3\r\n\r\nnew"]).status, 201);
-        assert_eq!(text(&node.get(&url)), "new", "{settings:?}");
+        assert_eq!(body_text(&node.get(&url)), "new", "{settings:?}");
     }
 }
 
@@ -346,15 +346,15 @@ fn package_changed_through_the_node_is_requested_again() {
 fn response_overtaken_by_a_change_is_not_stored() {
     let (old, new) = (content(1, 200_000), content(2, 200_000));
     for failure in [Misbehaviour::StallAt(100_000), Misbehaviour::NoResponse] {
-        let (origin, node) = pair();
-        let url = origin.url(PAGE);
-        origin.put(PAGE, Page::new(old.clone()).with_header(FRESH).with_misbehaviour(failure.clone()));
+        let (origin, node) = start_origin_and_node();
+        let url = origin.url(PAGE_PATH);
+        origin.put(PAGE_PATH, Page::new(old.clone()).with_header(FRESH).with_misbehaviour(failure.clone()));
         let mut first = open(&node, &url);
-        wait_until(|| !origin.requests(PAGE).is_empty());
+        wait_until(|| !origin.requests(PAGE_PATH).is_empty());
         if failure != Misbehaviour::NoResponse {
             assert_eq!(first.read_head().unwrap().0, 200);
         }
-        origin.put(PAGE, Page::new(new.clone()).with_header(FRESH));
+        origin.put(PAGE_PATH, Page::new(new.clone()).with_header(FRESH));
         assert_eq!(send(&node, "POST", &url, &["Content-Length: 3\r\n\r\nabc"]).status, 201);
         origin.release();
         let got = if failure == Misbehaviour::NoResponse {
@@ -366,13 +366,13 @@ fn response_overtaken_by_a_change_is_not_stored() {
         for _ in 0..2 {
             assert!(node.get(&url).body == new);
         }
-        assert_eq!(origin.requests(PAGE).iter().filter(|seen| seen.method == "GET").count(), 2);
+        assert_eq!(origin.requests(PAGE_PATH).iter().filter(|seen| seen.method == "GET").count(), 2);
     }
 }
 
 #[test]
 fn upstream_error_serves_stale_content_only_where_permitted() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let path = |name: &str| format!("/{name}.html");
     let pages = [
         ("silent", "max-age=60"),
@@ -390,7 +390,7 @@ fn upstream_error_serves_stale_content_only_where_permitted() {
     for (name, status) in [("silent", 503), ("granted", 200), ("spent", 503), ("strict", 503), ("shared", 503)] {
         let response = ask(name);
         assert_eq!(response.status, status, "{name}");
-        assert!(status != 200 || age(&response) >= 100 && text(&response) == name, "{response:?}");
+        assert!(status != 200 || age(&response) >= 100 && body_text(&response) == name, "{response:?}");
     }
     origin.set_down(true);
     for (name, status) in [("silent", 200), ("granted", 200), ("spent", 502), ("strict", 502), ("shared", 502)] {
@@ -400,7 +400,7 @@ fn upstream_error_serves_stale_content_only_where_permitted() {
 
 #[test]
 fn stale_while_revalidate_revalidates_in_the_background() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     for len in [3, 3_000_000] {
         let (old, new) = (content(1, len), content(2, len));
         let path = format!("/{len}");
@@ -420,39 +420,39 @@ fn stale_while_revalidate_revalidates_in_the_background() {
 
 #[test]
 fn only_if_cached_never_contacts_upstream() {
-    let (origin, node) = pair();
-    origin.put(PAGE, page("page", FRESH));
-    let url = origin.url(PAGE);
+    let (origin, node) = start_origin_and_node();
+    origin.put(PAGE_PATH, page("page", FRESH));
+    let url = origin.url(PAGE_PATH);
     let only = ["Cache-Control: only-if-cached"];
-    assert_eq!((node.get_with(&url, &only).status, origin.requests(PAGE).len()), (504, 0));
+    assert_eq!((node.get_with(&url, &only).status, origin.requests(PAGE_PATH).len()), (504, 0));
     node.get(&url);
     assert_eq!(node.get_with(&url, &only).status, 200);
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached, no-cache"]).status, 504);
-    assert_eq!(origin.requests(PAGE).len(), 1);
+    assert_eq!(origin.requests(PAGE_PATH).len(), 1);
 }
 
 #[test]
 fn hop_by_hop_headers_are_not_forwarded() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     origin.put(
-        PAGE,
+        PAGE_PATH,
         page("page", FRESH).with_header(
             "Connection: keep-alive, X-Hop, Vary\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\nVary: Accept-Language",
         ),
     );
-    let url = origin.url(PAGE);
+    let url = origin.url(PAGE_PATH);
     for _ in 0..2 {
         let response = node.get_with(&url, &["Connection: X-Mine", "X-Mine: 1", "Accept-Language: de"]);
         assert_eq!((response.header("x-hop"), response.header("keep-alive")), (None, None));
         assert_eq!(response.header("vary"), Some("Accept-Language"), "what makes it less reusable stays");
     }
-    assert_eq!(origin.requests(PAGE).len(), 1);
-    assert!(!origin.requests(PAGE)[0].headers.contains_key("x-mine"));
+    assert_eq!(origin.requests(PAGE_PATH).len(), 1);
+    assert!(!origin.requests(PAGE_PATH)[0].headers.contains_key("x-mine"));
 }
 
 #[test]
 fn credentials_are_not_shared() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let (login, cookie) = (["Authorization: Basic eDp5"], ["Cookie: a=b"]);
     let count = |path: &str, headers: &[&str]| {
         let before = origin.requests(path).len();
@@ -475,39 +475,39 @@ fn credentials_are_not_shared() {
 
 #[test]
 fn unkeyed_headers_cannot_poison_the_cache() {
-    let (origin, node) = pair();
-    origin.put(PAGE, page("made for evil.example.org", FRESH));
-    let url = origin.url(PAGE);
+    let (origin, node) = start_origin_and_node();
+    origin.put(PAGE_PATH, page("made for evil.example.org", FRESH));
+    let url = origin.url(PAGE_PATH);
     node.get_with(&url, &["X-Forwarded-Host: evil.example.org"]);
-    assert_eq!(origin.requests(PAGE)[0].headers["x-forwarded-host"], "evil.example.org", "it is passed on");
-    origin.put(PAGE, page("right", FRESH));
-    assert_eq!(text(&node.get(&url)), "right");
-    assert_eq!(text(&node.get_with(&url, &["X-Forwarded-Host: evil.example.org"])), "right");
-    assert_eq!(origin.requests(PAGE).len(), 2);
+    assert_eq!(origin.requests(PAGE_PATH)[0].headers["x-forwarded-host"], "evil.example.org", "it is passed on");
+    origin.put(PAGE_PATH, page("right", FRESH));
+    assert_eq!(body_text(&node.get(&url)), "right");
+    assert_eq!(body_text(&node.get_with(&url, &["X-Forwarded-Host: evil.example.org"])), "right");
+    assert_eq!(origin.requests(PAGE_PATH).len(), 2);
 }
 
 #[test]
 fn tool_specific_headers_do_not_prevent_caching() {
-    let (origin, node) = pair();
-    let url = origin.url(PAGE);
+    let (origin, node) = start_origin_and_node();
+    let url = origin.url(PAGE_PATH);
     let get = |command: &str| node.get_with(&url, &[&format!("Npm-Command: {command}")]);
-    origin.put(PAGE, page("for all", FRESH));
+    origin.put(PAGE_PATH, page("for all", FRESH));
     for command in ["install", "ci", "install"] {
-        assert_eq!(text(&get(command)), "for all");
+        assert_eq!(body_text(&get(command)), "for all");
     }
-    assert_eq!(origin.requests(PAGE).len(), 1);
-    assert_eq!(origin.requests(PAGE)[0].headers["npm-command"], "install");
+    assert_eq!(origin.requests(PAGE_PATH).len(), 1);
+    assert_eq!(origin.requests(PAGE_PATH)[0].headers["npm-command"], "install");
     // If these headers affect the response, the origin lists them in `Vary`.
-    let varying = |text: &str| origin.put(PAGE, page(text, FRESH).with_header("Vary: Npm-Command"));
+    let varying = |text: &str| origin.put(PAGE_PATH, page(text, FRESH).with_header("Vary: Npm-Command"));
     varying("to install");
-    assert_eq!(text(&node.get_with(&url, &["Npm-Command: install", "Cache-Control: no-cache"])), "to install");
+    assert_eq!(body_text(&node.get_with(&url, &["Npm-Command: install", "Cache-Control: no-cache"])), "to install");
     varying("for a build");
-    assert_eq!((text(&get("ci")), text(&get("install"))), ("for a build", "to install"));
+    assert_eq!((body_text(&get("ci")), body_text(&get("install"))), ("for a build", "to install"));
 }
 
 #[test]
 fn concurrent_clients_share_one_origin_request() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let body = content(1, 3_000_000);
     origin
         .put("/a.iso", Page::new(body.clone()).with_header(FRESH).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
@@ -527,30 +527,30 @@ fn concurrent_clients_share_one_origin_request() {
 #[test]
 fn concurrent_clients_share_the_wait_for_a_miss_or_revalidation() {
     for (before, outcome) in [(None, "collapsed"), (Some(STALE), "fwd-status=304")] {
-        let (origin, node) = pair();
-        let url = origin.url(PAGE);
+        let (origin, node) = start_origin_and_node();
+        let url = origin.url(PAGE_PATH);
         if let Some(line) = before {
-            origin.put(PAGE, page("page", line));
+            origin.put(PAGE_PATH, page("page", line));
             node.get(&url);
         }
-        let asked = origin.requests(PAGE).len();
-        origin.put(PAGE, page("page", FRESH).with_misbehaviour(Misbehaviour::NoResponse));
+        let asked = origin.requests(PAGE_PATH).len();
+        origin.put(PAGE_PATH, page("page", FRESH).with_misbehaviour(Misbehaviour::NoResponse));
         std::thread::scope(|scope| {
             let clients: Vec<_> = (0..8).map(|_| scope.spawn(|| node.get(&url))).collect();
-            wait_until(|| origin.requests(PAGE).len() > asked);
+            wait_until(|| origin.requests(PAGE_PATH).len() > asked);
             origin.release();
             let responses: Vec<_> = clients.into_iter().map(|client| client.join().unwrap()).collect();
-            assert!(responses.iter().all(|response| text(response) == "page"));
+            assert!(responses.iter().all(|response| body_text(response) == "page"));
             let first = responses.iter().filter(|a| a.header("cache-status").unwrap().contains(outcome)).count();
             assert!(before.is_none() || first > 0, "{responses:?}");
         });
-        assert_eq!(origin.requests(PAGE).len(), asked + 1);
+        assert_eq!(origin.requests(PAGE_PATH).len(), asked + 1);
     }
 }
 
 #[test]
 fn clients_do_not_wait_for_an_unshareable_response() {
-    let (origin, node) = pair();
+    let (origin, node) = start_origin_and_node();
     let private = "Cache-Control: private";
     for failure in [Misbehaviour::StallAt(2), Misbehaviour::NoResponse] {
         let path = format!("/{failure:?}");
@@ -561,7 +561,7 @@ fn clients_do_not_wait_for_an_unshareable_response() {
         origin.put(&path, page("second", private));
         // The first request remains stalled until these requests have completed.
         for _ in 0..3 {
-            assert_eq!(text(&node.get(&url)), "second");
+            assert_eq!(body_text(&node.get(&url)), "second");
         }
         assert_eq!(origin.requests(&path).len(), 4);
         drop(first);
@@ -570,7 +570,7 @@ fn clients_do_not_wait_for_an_unshareable_response() {
 
 #[test]
 fn interrupted_download_resumes_with_the_original_request() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     let body = content(1, 30_000_000);
     let page = Page::new(body.clone()).with_header(FRESH).with_header("Vary: Accept-Language");
     // After an interruption, the rest is requested with the same headers.
@@ -606,7 +606,7 @@ fn interrupted_download_resumes_with_the_original_request() {
 
 #[test]
 fn content_corrupted_on_disk_is_never_served() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     let body = content(1, 2_000_000);
     origin.put("/a.iso", Page::new(body.clone()).with_header(FRESH));
     assert!(node.get(&origin.url("/a.iso")).body == body);

@@ -9,19 +9,19 @@ use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::sha256;
 
-use super::clients::run;
+use super::clients::run_command;
 use super::republished::Key;
 
 const IN_RELEASE: &str = "/d/dists/stable/InRelease";
-const RELEASE: &str = "/d/dists/stable/Release";
-const REPOMD: &str = "/d/repodata/repomd.xml";
+const RELEASE_PATH: &str = "/d/dists/stable/Release";
+const REPOMD_PATH: &str = "/d/repodata/repomd.xml";
 
-fn lab(origin: &Origin, keyring: &Path) -> String {
+fn repo_config(origin: &Origin, keyring: &Path) -> String {
     format!("[repos.lab]\nupstreams = [\"{}\"]\nkeyring = \"{}\"\n", origin.url("/d"), keyring.display())
 }
 
 fn node(origin: &Origin, keyring: &Path) -> Node {
-    Node::start(&[origin.address()], &lab(origin, keyring))
+    Node::start(&[origin.address()], &repo_config(origin, keyring))
 }
 
 fn release(day: u8) -> String {
@@ -80,11 +80,11 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
     let tools = tempfile::tempdir().unwrap();
     let install = |program: &str| {
-        let found = run(Command::new("sh").args(["-c", &format!("command -v {program}")]));
+        let found = run_command(Command::new("sh").args(["-c", &format!("command -v {program}")]));
         std::os::unix::fs::symlink(found.trim(), tools.path().join(program)).unwrap();
     };
     install("unshare");
-    let node = Node::new(free_port(), &[origin.address()], &lab(&origin, &key.public()));
+    let node = Node::new(free_port(), &[origin.address()], &repo_config(&origin, &key.public()));
     let mut node = node.with_variable("PATH", tools.path().to_str().unwrap());
     node.run();
     let doctor = || {
@@ -116,31 +116,32 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
 fn one_known_key_of_several_is_enough() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
     // Binary signatures are OpenPGP packets, so they can be concatenated.
-    let both = |day: u8| [stranger.detached_binary(&release(day)), key.detached_binary(&release(day))].concat();
-    let beside = format!("{RELEASE}.gpg");
-    put(&origin, RELEASE, 1, release(1));
+    let both =
+        |day: u8| [stranger.sign_detached_binary(&release(day)), key.sign_detached_binary(&release(day))].concat();
+    let beside = format!("{RELEASE_PATH}.gpg");
+    put(&origin, RELEASE_PATH, 1, release(1));
     put(&origin, &beside, 1, both(1));
     let node = node(&origin, &key.public());
-    assert_eq!(get(&node, &origin, RELEASE).body, published(&origin, RELEASE));
+    assert_eq!(get(&node, &origin, RELEASE_PATH).body, published(&origin, RELEASE_PATH));
     // A valid signature does not compensate for an invalid one.
-    put(&origin, &beside, 2, [key.detached_binary(&release(1)), key.detached_binary(&release(2))].concat());
-    put(&origin, RELEASE, 2, release(2));
-    assert_eq!(get(&node, &origin, RELEASE).body, release(1).into_bytes());
+    put(&origin, &beside, 2, [key.sign_detached_binary(&release(1)), key.sign_detached_binary(&release(2))].concat());
+    put(&origin, RELEASE_PATH, 2, release(2));
+    assert_eq!(get(&node, &origin, RELEASE_PATH).body, release(1).into_bytes());
 }
 
 #[test]
 fn metadata_is_verified_against_its_detached_signature() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
     let armoured = key.public_armoured();
-    for (path, suffix) in [(RELEASE, ".gpg"), (REPOMD, ".asc")] {
+    for (path, suffix) in [(RELEASE_PATH, ".gpg"), (REPOMD_PATH, ".asc")] {
         let body = |day: u8| match path {
-            RELEASE => release(day),
+            RELEASE_PATH => release(day),
             _ => format!("<repomd><revision>{day}</revision></repomd>"),
         };
         let beside = format!("{path}{suffix}");
         let put_both = |day: u8, key: &Key| {
             put(&origin, path, day, body(day));
-            put(&origin, &beside, day, key.detached(&body(day)));
+            put(&origin, &beside, day, key.sign_detached(&body(day)));
         };
         put_both(1, &key);
         let mut node = node(&origin, &armoured);
@@ -173,11 +174,11 @@ fn client_gets_the_signature_that_matches_its_metadata() {
             "<repomd><revision>{day}</revision><data type=\"primary\"><checksum type=\"sha256\">{sha}</checksum><location href=\"repodata/primary.xml\"/><size>{len}</size></data></repomd>"
         )
     };
-    let beside = format!("{REPOMD}.asc");
+    let beside = format!("{REPOMD_PATH}.asc");
     let publish = |day: u8| {
         put(&origin, "/d/repodata/primary.xml", 1, list.clone());
-        put(&origin, &beside, day, key.detached(&root(day)));
-        put(&origin, REPOMD, day, root(day));
+        put(&origin, &beside, day, key.sign_detached(&root(day)));
+        put(&origin, REPOMD_PATH, day, root(day));
     };
     publish(1);
     let node = Node::start(&[origin.address()], "");
@@ -188,10 +189,10 @@ fn client_gets_the_signature_that_matches_its_metadata() {
         connection.read_response(false).unwrap().body
     };
     let mut clients = [Connection::open(&node.address()), Connection::open(&node.address())];
-    assert_eq!(ask(&mut clients[0], REPOMD), root(1).into_bytes());
+    assert_eq!(ask(&mut clients[0], REPOMD_PATH), root(1).into_bytes());
     let signature = ask(&mut clients[0], &beside);
     publish(2);
-    assert_eq!(ask(&mut clients[1], REPOMD), root(2).into_bytes());
+    assert_eq!(ask(&mut clients[1], REPOMD_PATH), root(2).into_bytes());
     assert_eq!(ask(&mut clients[1], &beside), published(&origin, &beside));
     assert_eq!(ask(&mut clients[0], &beside), signature, "this one has the first root");
 }
@@ -199,24 +200,24 @@ fn client_gets_the_signature_that_matches_its_metadata() {
 #[test]
 fn signature_published_after_its_metadata_is_fetched() {
     let origin = Origin::start();
-    let beside = format!("{RELEASE}.gpg");
+    let beside = format!("{RELEASE_PATH}.gpg");
     let publish = |day: u8| {
-        put(&origin, RELEASE, day, release(day));
+        put(&origin, RELEASE_PATH, day, release(day));
         put(&origin, &beside, day, format!("of {day}"));
     };
     publish(1);
     let node = Node::start(&[origin.address()], "");
-    let both = || [RELEASE, &beside].map(|path| get(&node, &origin, path).body);
-    let published = || [RELEASE, &beside].map(|path| published(&origin, path));
+    let both = || [RELEASE_PATH, &beside].map(|path| get(&node, &origin, path).body);
+    let published = || [RELEASE_PATH, &beside].map(|path| published(&origin, path));
     assert_eq!(both(), published());
-    put(&origin, RELEASE, 2, release(2));
+    put(&origin, RELEASE_PATH, 2, release(2));
     assert_eq!(both(), published(), "what upstream has in between");
     put(&origin, &beside, 3, "of 2");
     assert_eq!(both(), published());
     put(&origin, &beside, 4, "of 2, by another key");
     assert_eq!(both(), published());
 
-    put(&origin, RELEASE, 5, release(5));
+    put(&origin, RELEASE_PATH, 5, release(5));
     origin.put(&beside, Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html"));
     both();
     put(&origin, &beside, 5, "of 5");
@@ -247,14 +248,14 @@ fn missing_keyring_is_reported() {
 #[test]
 fn partial_signature_is_not_served_to_other_clients() {
     let origin = Origin::start();
-    let beside = format!("{RELEASE}.gpg");
-    put(&origin, RELEASE, 1, release(1));
+    let beside = format!("{RELEASE_PATH}.gpg");
+    put(&origin, RELEASE_PATH, 1, release(1));
     put(&origin, &beside, 1, "signature of 1");
     let node = Node::start(&[origin.address()], "");
-    let both = || [RELEASE, &beside].map(|path| get(&node, &origin, path).body);
+    let both = || [RELEASE_PATH, &beside].map(|path| get(&node, &origin, path).body);
     both();
     // The signature is served without a `Content-Length`.
-    put(&origin, RELEASE, 2, release(2));
+    put(&origin, RELEASE_PATH, 2, release(2));
     origin.put(&beside, Page::new(b"signature".to_vec()).with_misbehaviour(Misbehaviour::NoLength));
     assert_eq!(both(), [release(2).into_bytes(), b"signature".to_vec()], "what a client gets without the node");
     origin.set_down(true);

@@ -10,45 +10,45 @@ use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-const RPM: &str = "/Packages/a-1-1.x86_64.rpm";
-const REPOMD: &str = "/repodata/repomd.xml";
+const RPM_PATH: &str = "/Packages/a-1-1.x86_64.rpm";
+const REPOMD_PATH: &str = "/repodata/repomd.xml";
 const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
-const NAMES: [&str; 4] = ["lab1", "lab2", "lab3", "lab4"];
+const NODE_NAMES: [&str; 4] = ["lab1", "lab2", "lab3", "lab4"];
 
 /// Starts a site of `nodes` nodes and waits until they all know each other.
-pub(crate) fn site(nodes: usize, origin: &Origin) -> Vec<Node> {
+pub(crate) fn start_site(nodes: usize, origin: &Origin) -> Vec<Node> {
     site_with(nodes, origin, "")
 }
 
-/// Like `site`, with the extra configuration `more`.
+/// Like `start_site`, with the extra configuration `more`.
 pub(crate) fn site_with(nodes: usize, origin: &Origin, more: &str) -> Vec<Node> {
-    joined(not_joined(nodes, &[origin.address()], more))
+    wait_until_joined(not_joined(nodes, &[origin.address()], more))
 }
 
-/// Like `site`, but the nodes are allowed to fetch from all of `origins`.
+/// Like `start_site`, but the nodes are allowed to fetch from all of `origins`.
 pub(crate) fn site_at(nodes: usize, origins: &[&str]) -> Vec<Node> {
-    joined(not_joined(nodes, origins, ""))
+    wait_until_joined(not_joined(nodes, origins, ""))
 }
 
-fn joined(site: Vec<Node>) -> Vec<Node> {
+fn wait_until_joined(site: Vec<Node>) -> Vec<Node> {
     let nodes = site.len();
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == nodes));
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
     site
 }
 
 /// Like `site_at`, with explicit addresses and extra configuration for each node.
 pub(crate) fn site_on(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> String) -> Vec<Node> {
-    joined(started(addresses, origins, more))
+    wait_until_joined(start_nodes(addresses, origins, more))
 }
 
 fn not_joined(nodes: usize, origins: &[&str], more: &str) -> Vec<Node> {
     let addresses: Vec<_> = (0..nodes).map(|_| free_port()).collect();
-    started(&addresses, origins, |_| more.to_owned())
+    start_nodes(&addresses, origins, |_| more.to_owned())
 }
 
-fn started(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> String) -> Vec<Node> {
+fn start_nodes(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> String) -> Vec<Node> {
     let start = |place: usize| {
-        let mut node = member(place, addresses, origins, &more(place));
+        let mut node = start_member(place, addresses, origins, &more(place));
         node.run();
         node
     };
@@ -56,16 +56,16 @@ fn started(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> S
 }
 
 /// Creates, but does not start, node number `place` of a site at `addresses`.
-pub(crate) fn member(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
+pub(crate) fn start_member(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
     let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     Node::new(addresses[place], origins, more)
-        .with_variable("IMIRROR_NAME", NAMES[place])
+        .with_variable("IMIRROR_NAME", NODE_NAMES[place])
         .with_variable("IMIRROR_SITE_TOKEN", TOKEN)
         .with_variable("IMIRROR_SITE_SEEDS", seeds.join(","))
 }
 
 /// Returns the number of live nodes that `node` knows, including itself.
-pub(crate) fn alive(node: &Node) -> usize {
+pub(crate) fn live_node_count(node: &Node) -> usize {
     let status = node.status();
     let nodes = status["site"]["nodes"].as_array().unwrap();
     nodes.iter().filter(|node| node["state"] == "alive").count()
@@ -77,12 +77,12 @@ fn wait_until_known(site: &[Node], holder: usize, objects: u64) {
         node.wait_for(|| {
             let status = node.status();
             let nodes = status["site"]["nodes"].as_array().unwrap();
-            nodes.iter().any(|node| node["name"] == NAMES[holder] && node["objects"] == objects)
+            nodes.iter().any(|node| node["name"] == NODE_NAMES[holder] && node["objects"] == objects)
         });
     }
 }
 
-fn traffic(node: &Node, name: &str) -> u64 {
+fn traffic_counter(node: &Node, name: &str) -> u64 {
     node.status()["traffic"][name].as_u64().unwrap()
 }
 
@@ -97,32 +97,32 @@ pub(crate) fn open(node: &Node, url: &str) -> Connection {
 #[test]
 fn nodes_with_one_token_find_each_other_and_again_after_a_kill() {
     let origin = Origin::start();
-    let mut site = site(3, &origin);
+    let mut site = start_site(3, &origin);
     let id = |node: &Node| node.status()["node"]["id"].as_str().unwrap().to_owned();
     let before = id(&site[2]);
     site[2].kill();
-    site[0].wait_for(|| alive(&site[0]) == 2);
+    site[0].wait_for(|| live_node_count(&site[0]) == 2);
     site[2].run();
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == 3));
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 3));
     assert_eq!(id(&site[2]), before, "a node keeps its identity");
     let shown = site[0].command(&["nodes"]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap();
-    assert!(NAMES[..3].iter().all(|name| shown.contains(name)), "{shown}");
+    assert!(NODE_NAMES[..3].iter().all(|name| shown.contains(name)), "{shown}");
     // A stopping node announces its departure, so its peers need no failure detection.
     site[1].stop();
-    site[0].wait_for(|| alive(&site[0]) == 2);
+    site[0].wait_for(|| live_node_count(&site[0]) == 2);
 }
 
 #[test]
 fn node_with_a_foreign_token_is_rejected() {
     let origin = Origin::start();
-    let site = site(2, &origin);
+    let site = start_site(2, &origin);
     let mut stranger = Node::new(free_port(), &[], "")
         .with_variable("IMIRROR_NAME", "stranger")
         .with_variable("IMIRROR_SITE_SEEDS", site[0].address());
     stranger.run();
     site[0].wait_for_log("was rejected because");
-    assert_eq!((alive(&site[0]), alive(&stranger)), (2, 1));
+    assert_eq!((live_node_count(&site[0]), live_node_count(&stranger)), (2, 1));
     // The foreign node keeps retrying, but the rejection is logged only once.
     let refused = || {
         let metrics = imirror_tests::http::request(&site[0].address(), "GET", "/-/metrics", "lab1", &[]);
@@ -150,7 +150,7 @@ fn machine_joins_with_one_command() {
     assert_eq!(status_of(wrong), 2, "a mistyped token is refused");
     assert_eq!(status_of(second.command(&["join", token])), 0);
     second.run();
-    second.wait_for(|| alive(&second) == 2);
+    second.wait_for(|| live_node_count(&second) == 2);
     assert_eq!(second.status()["site"]["id"], shown["id"]);
 }
 
@@ -161,11 +161,11 @@ fn status_of(mut command: Command) -> i32 {
 #[test]
 fn package_cached_on_a_peer_causes_no_upstream_download() {
     let origin = Origin::start();
-    let site = site(3, &origin);
+    let site = start_site(3, &origin);
     // The size spans several verification groups and ends with a partial one.
     let body = content(1, 3_000_001);
-    origin.put(RPM, Page::new(body.clone()));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    let url = origin.url(RPM_PATH);
     assert!(site[0].get(&url).body == body);
     wait_until_known(&site, 0, 1);
     let response = site[1].get(&url);
@@ -174,10 +174,13 @@ fn package_cached_on_a_peer_causes_no_upstream_download() {
     assert!(status.starts_with("lab1; hit, lab2; fwd=uri-miss"), "{status}");
     let range = site[2].get_with(&url, &["Range: bytes=2000000-2000999"]);
     assert!(range.status == 206 && range.body == body[2_000_000..2_001_000]);
-    assert_eq!(origin.requests(RPM).len(), 1, "upstream was asked once");
-    assert_eq!((traffic(&site[1], "peer_hits"), traffic(&site[1], "bytes_from_peers")), (1, body.len() as u64));
-    assert_eq!(traffic(&site[1], "bytes_from_upstream"), 0);
-    site[0].wait_for(|| traffic(&site[0], "bytes_to_peers") >= body.len() as u64);
+    assert_eq!(origin.requests(RPM_PATH).len(), 1, "upstream was asked once");
+    assert_eq!(
+        (traffic_counter(&site[1], "peer_hits"), traffic_counter(&site[1], "bytes_from_peers")),
+        (1, body.len() as u64)
+    );
+    assert_eq!(traffic_counter(&site[1], "bytes_from_upstream"), 0);
+    site[0].wait_for(|| traffic_counter(&site[0], "bytes_to_peers") >= body.len() as u64);
     // The site still serves the package when both upstream and the first node are down.
     origin.set_down(true);
     assert!(site[2].get(&url).body == body);
@@ -186,10 +189,10 @@ fn package_cached_on_a_peer_causes_no_upstream_download() {
 #[test]
 fn concurrent_requests_across_the_site_share_one_fetch() {
     let origin = Origin::start();
-    let site = site(4, &origin);
+    let site = start_site(4, &origin);
     let body = content(1, 5_000_000);
-    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+    let url = origin.url(RPM_PATH);
     let mut clients: Vec<_> = site.iter().flat_map(|node| (0..5).map(|_| open(node, &url))).collect();
     for client in &mut clients {
         assert_eq!(client.read_head().unwrap().0, 200);
@@ -197,16 +200,16 @@ fn concurrent_requests_across_the_site_share_one_fetch() {
     }
     origin.release();
     assert!(clients.iter_mut().all(|client| client.read(4_000_000) == body[1_000_000..]));
-    assert_eq!((origin.requests(RPM).len(), origin.sent(RPM)), (1, body.len()));
+    assert_eq!((origin.requests(RPM_PATH).len(), origin.sent(RPM_PATH)), (1, body.len()));
 }
 
 #[test]
 fn another_node_takes_over_when_the_fetching_node_dies() {
     let origin = Origin::start();
-    let mut site = site(3, &origin);
+    let mut site = start_site(3, &origin);
     let body = content(1, 5_000_000);
-    origin.put(RPM, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(2_000_000)));
+    let url = origin.url(RPM_PATH);
     let mut first = open(&site[0], &url);
     assert!(first.read_head().is_some() && first.read(2_000_000) == body[..2_000_000]);
     let mut others: Vec<_> = site[1..].iter().map(|node| open(node, &url)).collect();
@@ -214,12 +217,12 @@ fn another_node_takes_over_when_the_fetching_node_dies() {
         assert!(client.read_head().is_some() && client.read(2_000_000) == body[..2_000_000]);
     }
     // Fix the origin before the kill, because another node resumes the download immediately.
-    origin.put(RPM, Page::new(body.clone()));
+    origin.put(RPM_PATH, Page::new(body.clone()));
     site[0].kill();
     for client in &mut others {
         assert!(client.read(3_000_000) == body[2_000_000..]);
     }
-    let seen = origin.requests(RPM);
+    let seen = origin.requests(RPM_PATH);
     assert_eq!(seen.len(), 2, "one of the two went on, for both: {seen:?}");
     assert!(seen[1].headers.contains_key("range") && seen[1].headers.contains_key("if-range"), "{seen:?}");
 }
@@ -227,11 +230,11 @@ fn another_node_takes_over_when_the_fetching_node_dies() {
 #[test]
 fn a_node_that_dies_or_freezes_while_it_sends_is_replaced() {
     let origin = Origin::start();
-    let mut site = site(3, &origin);
+    let mut site = start_site(3, &origin);
     let page = Page::new(content(1, 1_000_000)).times(300);
     let body = content(1, 1_000_000).repeat(300);
-    origin.put(RPM, page);
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, page);
+    let url = origin.url(RPM_PATH);
     assert!(site[0].get(&url).body == body);
     wait_until_known(&site, 0, 1);
     let mut clients: Vec<_> = site[1..].iter().map(|node| open(node, &url)).collect();
@@ -241,7 +244,7 @@ fn a_node_that_dies_or_freezes_while_it_sends_is_replaced() {
     site[0].signal("-STOP");
     let whole = |client: &mut Connection| client.read(body.len() - 1_000_000) == body[1_000_000..];
     assert!(whole(&mut clients[0]) && whole(&mut clients[1]));
-    let sent = origin.sent(RPM);
+    let sent = origin.sent(RPM_PATH);
     assert!(sent < body.len() * 205 / 100, "of what had come at most a twentieth was fetched again: {sent}");
     site[0].kill();
 }
@@ -249,15 +252,15 @@ fn a_node_that_dies_or_freezes_while_it_sends_is_replaced() {
 #[test]
 fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
     let origin = Origin::start();
-    let site = site(2, &origin);
-    origin.put(REPOMD, Page::new(b"<repomd>1</repomd>".to_vec()));
-    let url = origin.url(REPOMD);
+    let site = start_site(2, &origin);
+    origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));
+    let url = origin.url(REPOMD_PATH);
     assert_eq!(site[0].get(&url).body, b"<repomd>1</repomd>");
     wait_until_known(&site, 0, 1);
     assert_eq!(site[1].get(&url).body, b"<repomd>1</repomd>");
-    let seen = origin.requests(REPOMD);
+    let seen = origin.requests(REPOMD_PATH);
     assert!(seen.len() == 2 && seen[1].headers.contains_key("if-none-match"), "{seen:?}");
-    origin.put(REPOMD, Page::new(b"<repomd>2</repomd>".to_vec()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
+    origin.put(REPOMD_PATH, Page::new(b"<repomd>2</repomd>".to_vec()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     assert_eq!(site[1].get(&url).body, b"<repomd>2</repomd>");
     assert_eq!(site[0].get(&url).body, b"<repomd>2</repomd>");
     // If upstream is down, the site serves its cached copy.
@@ -268,27 +271,27 @@ fn metadata_from_a_peer_is_revalidated_before_it_is_served() {
 #[test]
 fn site_wide_miss_fails_as_on_a_single_node() {
     let origin = Origin::start();
-    let site = site(2, &origin);
+    let site = start_site(2, &origin);
     let url = origin.url("/Packages/none-1-1.x86_64.rpm");
     assert_eq!((site[0].get(&url).status, site[1].get(&url).status), (404, 404));
     origin.set_down(true);
-    let response = site[0].get(&origin.url(RPM));
+    let response = site[0].get(&origin.url(RPM_PATH));
     assert!(response.status >= 502, "{}", response.status);
 }
 
 #[test]
 fn popular_object_is_replicated_without_an_upstream_request() {
     let origin = Origin::start();
-    let site = site(3, &origin);
+    let site = start_site(3, &origin);
     let body = content(1, 500_000);
-    origin.put(RPM, Page::new(body.clone()));
-    let url = origin.url(RPM);
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    let url = origin.url(RPM_PATH);
     for _ in 0..30 {
         assert!(site[0].get(&url).body == body);
     }
     let copies = || site.iter().filter(|node| !node.objects().is_empty()).count();
     site[0].wait_for(|| copies() >= 2);
-    assert_eq!(origin.sent(RPM), body.len(), "a copy is read from a peer");
+    assert_eq!(origin.sent(RPM_PATH), body.len(), "a copy is read from a peer");
 }
 
 #[test]
@@ -297,9 +300,9 @@ fn a_wrong_byte_of_a_peer_reaches_no_client() {
     // Corrupt the header, the hash list, the first group and a later group.
     for at in [3, 600, 40_000, 2_000_000] {
         let origin = Origin::start();
-        origin.put(RPM, Page::new(body.clone()));
-        let url = origin.url(RPM);
-        let site = site(2, &origin);
+        origin.put(RPM_PATH, Page::new(body.clone()));
+        let url = origin.url(RPM_PATH);
+        let site = start_site(2, &origin);
         let _liar = CorruptPeer::start(TOKEN, free_port(), &site[0].address(), &url, &body, at);
         for node in &site {
             node.wait_for(|| {
@@ -312,7 +315,7 @@ fn a_wrong_byte_of_a_peer_reaches_no_client() {
         }
         let response = site[0].get(&url);
         assert!(response.complete && response.body == body, "{at}");
-        assert_eq!(origin.requests(RPM).len(), 1, "{at}: the rest came from upstream, in the same answer");
+        assert_eq!(origin.requests(RPM_PATH).len(), 1, "{at}: the rest came from upstream, in the same answer");
         site[0].wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
         // The other node's client also gets correct bytes, whether that node detects the fault itself or is notified.
         assert!(site[1].get(&url).body == body, "{at}");
@@ -321,10 +324,10 @@ fn a_wrong_byte_of_a_peer_reaches_no_client() {
 
 #[test]
 fn together_two_nodes_hold_more_than_one() {
-    const SIZE: usize = 2_000_000;
+    const FILE_BYTES: usize = 2_000_000;
     let origin = Origin::start();
     let path = |name: &str| format!("/Packages/{name}-1-1.x86_64.rpm");
-    let body = |name: &str| content(name.bytes().fold(7, |sum, byte| sum * 31 + u64::from(byte)), SIZE);
+    let body = |name: &str| content(name.bytes().fold(7, |sum, byte| sum * 31 + u64::from(byte)), FILE_BYTES);
     let (both, first, second, new) = (["b1", "b2", "b3"], ["f1", "f2"], ["s1", "s2"], ["n1", "n2", "n3"]);
     let all = [&both[..], &first, &second, &new].concat();
     all.iter().for_each(|name| origin.put(&path(name), Page::new(body(name))));
@@ -339,7 +342,7 @@ fn together_two_nodes_hold_more_than_one() {
         node.run();
         node
     };
-    let site = joined(vec![start(seed, NAMES[0]), start(free_port(), NAMES[1])]);
+    let site = wait_until_joined(vec![start(seed, NODE_NAMES[0]), start(free_port(), NODE_NAMES[1])]);
     let get =
         |place: usize, name: &str| assert!(site[place].get(&origin.url(&path(name))).body == body(name), "{name}");
     let has = |place: usize, name: &str| {
@@ -367,7 +370,7 @@ fn together_two_nodes_hold_more_than_one() {
     origin.set_down(true);
     first.iter().chain(&new).for_each(|name| get(0, name));
     both.iter().chain(&second).for_each(|name| get(1, name));
-    assert!(all.iter().all(|name| origin.sent(&path(name)) == SIZE));
+    assert!(all.iter().all(|name| origin.sent(&path(name)) == FILE_BYTES));
     // A second copy is not stored if that would evict the only copy of another object.
     get(1, "f1");
     assert!(!has(1, "f1"));
@@ -376,30 +379,30 @@ fn together_two_nodes_hold_more_than_one() {
 #[test]
 fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     let origin = Origin::start();
-    let site = site(2, &origin);
+    let site = start_site(2, &origin);
     let body = content(1, 3_000_000);
-    origin.put(RPM, Page::new(body.clone()));
-    origin.put(REPOMD, Page::new(b"<repomd>1</repomd>".to_vec()));
-    for path in [RPM, REPOMD] {
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));
+    for path in [RPM_PATH, REPOMD_PATH] {
         assert_eq!(site[0].get(&origin.url(path)).status, 200);
     }
     wait_until_known(&site, 0, 2);
     let head = |path: &str, headers: &[&str]| site[1].request("HEAD", &origin.url(path), origin.address(), headers);
-    let response = head(RPM, &[]);
+    let response = head(RPM_PATH, &[]);
     assert_eq!((response.status, response.header("content-length")), (200, Some("3000000")), "{response:?}");
     let tag = response.header("etag").unwrap().to_owned();
     assert!(response.header("cache-status").unwrap().starts_with("lab1; hit, lab2; fwd=uri-miss"), "{response:?}");
-    let known = head(RPM, &[&format!("If-None-Match: {tag}")]);
+    let known = head(RPM_PATH, &[&format!("If-None-Match: {tag}")]);
     assert_eq!(known.status, 304, "{known:?}");
-    assert_eq!((origin.requests(RPM).len(), traffic(&site[1], "bytes_from_peers")), (1, 0));
+    assert_eq!((origin.requests(RPM_PATH).len(), traffic_counter(&site[1], "bytes_from_peers")), (1, 0));
     // Metadata is revalidated upstream. If upstream is down, the cached version is used.
-    assert_eq!(head(REPOMD, &[]).status, 200);
-    assert_eq!(origin.requests(REPOMD).last().unwrap().method, "HEAD");
+    assert_eq!(head(REPOMD_PATH, &[]).status, 200);
+    assert_eq!(origin.requests(REPOMD_PATH).last().unwrap().method, "HEAD");
     origin.set_down(true);
-    let response = head(REPOMD, &[]);
+    let response = head(REPOMD_PATH, &[]);
     assert_eq!((response.status, response.header("content-length")), (200, Some("18")), "{response:?}");
-    assert_eq!(head(RPM, &[]).status, 200);
-    assert_eq!(traffic(&site[1], "bytes_from_peers"), 0);
+    assert_eq!(head(RPM_PATH, &[]).status, 200);
+    assert_eq!(traffic_counter(&site[1], "bytes_from_peers"), 0);
     assert!(site[1].objects().is_empty(), "nothing has been stored for it");
 }
 
@@ -413,11 +416,11 @@ fn purge(node: &Node, arguments: &[&str]) -> serde_json::Value {
 #[test]
 fn purge_reaches_all_nodes_including_one_that_was_down() {
     let origin = Origin::start();
-    let mut site = site(3, &origin);
+    let mut site = start_site(3, &origin);
     let other = "/Packages/b-1-1.x86_64.rpm";
-    origin.put(RPM, Page::new(content(1, 300_000)));
+    origin.put(RPM_PATH, Page::new(content(1, 300_000)));
     origin.put(other, Page::new(content(2, 300_000)));
-    let (url, another) = (origin.url(RPM), origin.url(other));
+    let (url, another) = (origin.url(RPM_PATH), origin.url(other));
     for node in &site {
         // Repeat the requests until each node keeps its own copy.
         node.wait_for(|| {
@@ -426,7 +429,7 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
         });
     }
     site[2].kill();
-    site[0].wait_for(|| alive(&site[0]) == 2);
+    site[0].wait_for(|| live_node_count(&site[0]) == 2);
     assert_eq!(
         purge(&site[0], &[&url]),
         serde_json::json!({ "forgotten": 2, "here": 1, "nodes": 2, "unanswered": [] })
@@ -438,13 +441,13 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
         "No node has cached this URL. To purge every URL with this prefix, add --repo.\n"
     );
     // A node that was down returns with its old copy, and must learn of the purge before that copy is served.
-    origin.put(RPM, Page::new(content(3, 300_000)));
+    origin.put(RPM_PATH, Page::new(content(3, 300_000)));
     site[2].run();
-    site[1].wait_for(|| alive(&site[1]) == 3);
+    site[1].wait_for(|| live_node_count(&site[1]) == 3);
     assert!(site[1].get(&url).body == content(3, 300_000));
-    site[2].wait_for(|| alive(&site[2]) == 3);
+    site[2].wait_for(|| live_node_count(&site[2]) == 3);
     assert!(site[2].get(&url).body == content(3, 300_000));
-    assert_eq!(origin.sent(RPM), 600_000, "fetched anew, once");
+    assert_eq!(origin.sent(RPM_PATH), 600_000, "fetched anew, once");
     // Purge everything under a directory, on all nodes.
     let dir = origin.url("/Packages");
     let nodes = purge(&site[1], &["--repo", &dir]);
@@ -457,20 +460,20 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
 #[test]
 fn file_removed_upstream_is_removed_from_every_node() {
     let origin = Origin::start();
-    let mut site = site(3, &origin);
-    origin.put(REPOMD, Page::new(b"<repomd>1</repomd>".to_vec()));
-    let url = origin.url(REPOMD);
+    let mut site = start_site(3, &origin);
+    origin.put(REPOMD_PATH, Page::new(b"<repomd>1</repomd>".to_vec()));
+    let url = origin.url(REPOMD_PATH);
     for node in &site {
         assert_eq!(node.get(&url).body, b"<repomd>1</repomd>");
     }
     site.iter().for_each(|node| node.wait_for_objects(1));
     site[2].kill();
-    site[0].wait_for(|| alive(&site[0]) == 2);
+    site[0].wait_for(|| live_node_count(&site[0]) == 2);
     // A server error does not mean that the file was removed.
-    origin.put(REPOMD, Page::new(Vec::new()).with_status(503));
+    origin.put(REPOMD_PATH, Page::new(Vec::new()).with_status(503));
     assert_eq!(site[0].get(&url).body, b"<repomd>1</repomd>");
     assert!(site[..2].iter().all(|node| node.status()["cache"]["objects"] == 1));
-    origin.remove(REPOMD);
+    origin.remove(REPOMD_PATH);
     assert_eq!(site[0].get(&url).status, 404);
     site[..2].iter().for_each(|node| node.wait_for_objects(0));
     site[2].run();
@@ -483,7 +486,7 @@ fn file_removed_upstream_is_removed_from_every_node() {
 #[test]
 fn object_cached_during_a_drain_is_handed_over_too() {
     let origin = Origin::start();
-    let mut site = site(3, &origin);
+    let mut site = start_site(3, &origin);
     let body = |n| content(n, 400_000 + n as usize);
     let path = |n| format!("/Packages/p{n}-1-1.x86_64.rpm");
     for n in 0..4 {

@@ -9,9 +9,9 @@ use imirror_tests::netns::Lan;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 
-use crate::lan_site::{NAMES, RPM, alive, knows, origin, site};
+use crate::lan_site::{NODE_NAMES, RPM_PATH, live_node_count, sees_inventory, start_origin, start_site};
 
-const PIECE: usize = 100_000;
+const CHUNK_BYTES: usize = 100_000;
 
 /// Sends a request to the node on host `place` and returns the client connection.
 fn client(lan: &Lan, place: usize, url: &str) -> Connection {
@@ -28,19 +28,19 @@ fn stored(site: &[Node], origin: &Origin, path: &str, size: usize, objects: u64)
     origin.put(path, Page::new(body.clone()));
     let url = origin.url(path);
     assert!(site[0].get(&url).body == body);
-    site[1..].iter().for_each(|node| node.wait_for(|| knows(node, NAMES[0], objects)));
+    site[1..].iter().for_each(|node| node.wait_for(|| sees_inventory(node, NODE_NAMES[0], objects)));
     (url, body)
 }
 
 #[test]
 fn control_messages_get_through_a_saturated_link() {
     const READERS: usize = 4;
-    const SIZE: usize = 6_000_000;
+    const FILE_BYTES: usize = 6_000_000;
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    let site = site(&lan, 3);
+    let origin = start_origin(&lan);
+    let site = start_site(&lan, 3);
     let path = |n: usize| format!("/Packages/big{n}-1-1.x86_64.rpm");
-    let big: Vec<_> = (0..READERS).map(|n| stored(&site, &origin, &path(n), SIZE, n as u64 + 1)).collect();
+    let big: Vec<_> = (0..READERS).map(|n| stored(&site, &origin, &path(n), FILE_BYTES, n as u64 + 1)).collect();
     // The transfer uses one connection and takes about ten seconds. Keep the link's queue short so that data waits in
     // the node; a long queue would delay all messages regardless of priority.
     let slow = "tc qdisc replace dev p1 root tbf rate 20mbit burst 32kb latency 20ms
@@ -53,7 +53,7 @@ fn control_messages_get_through_a_saturated_link() {
             scope.spawn(move || {
                 let mut client = client(lan, 1, url);
                 assert!(client.read_head().is_some());
-                for piece in body.chunks(PIECE) {
+                for piece in body.chunks(CHUNK_BYTES) {
                     assert!(client.read(piece.len()) == piece);
                     got.fetch_add(piece.len(), Ordering::Relaxed);
                 }
@@ -70,46 +70,46 @@ fn control_messages_get_through_a_saturated_link() {
             assert!(site[1].get(&url).body == body);
             origin.requests(&path).len() == 1
         });
-        assert!(got.load(Ordering::Relaxed) < READERS * SIZE, "the content was still on its way");
+        assert!(got.load(Ordering::Relaxed) < READERS * FILE_BYTES, "the content was still on its way");
     });
     assert!(
-        site.iter().all(|node| alive(node) == 3 && !node.log().contains("a node has left")),
+        site.iter().all(|node| live_node_count(node) == 3 && !node.log().contains("a node has left")),
         "nobody was taken for dead"
     );
     assert!((0..READERS).all(|n| origin.requests(&path(n)).len() == 1));
 }
 
 /// Silently drops packets larger than `mtu` bytes on the link to host `place`.
-fn narrow(lan: &Lan, place: usize, mtu: &str) {
+fn set_mtu(lan: &Lan, place: usize, mtu: &str) {
     lan.shell("ip link set \"p$1\" mtu \"$2\"", &[&(place + 1).to_string(), mtu]);
 }
 
 #[test]
 fn transfer_succeeds_over_a_small_mtu() {
     let lan = Lan::new(3);
-    let origin = origin(&lan);
-    narrow(&lan, 1, "1300");
-    let site = site(&lan, 3);
-    let (url, body) = stored(&site, &origin, RPM, 5_000_000, 1);
+    let origin = start_origin(&lan);
+    set_mtu(&lan, 1, "1300");
+    let site = start_site(&lan, 3);
+    let (url, body) = stored(&site, &origin, RPM_PATH, 5_000_000, 1);
     assert!(site[1].get(&url).body == body && site[2].get(&url).body == body);
-    assert_eq!(origin.sent(RPM), body.len());
-    assert!(site.iter().all(|node| alive(node) == 3 && !node.log().contains("a node has left")));
+    assert_eq!(origin.sent(RPM_PATH), body.len());
+    assert!(site.iter().all(|node| live_node_count(node) == 3 && !node.log().contains("a node has left")));
 }
 
 #[test]
 fn reduced_path_mtu_is_detected() {
     let lan = Lan::new(2);
-    let origin = origin(&lan);
-    let site = site(&lan, 2);
-    let (url, body) = stored(&site, &origin, RPM, 20_000_000, 1);
+    let origin = start_origin(&lan);
+    let site = start_site(&lan, 2);
+    let (url, body) = stored(&site, &origin, RPM_PATH, 20_000_000, 1);
     // Limit the rate so that MTU discovery has finished, but the transfer has not, when the MTU is reduced.
     lan.limit(0, "60mbit");
     let mut client = client(&lan, 1, &url);
     assert!(client.read_head().is_some() && client.read(2_000_000) == body[..2_000_000]);
-    narrow(&lan, 1, "1300");
+    set_mtu(&lan, 1, "1300");
     assert!(client.read(18_000_000) == body[2_000_000..]);
     // A stalled transfer falls back to upstream, but the nodes must remain in the site.
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == 2));
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     let (url, body) = stored(&site, &origin, "/Packages/b-1-1.x86_64.rpm", 1_000_000, 2);
     assert!(site[1].get(&url).body == body);
     assert_eq!(origin.sent("/Packages/b-1-1.x86_64.rpm"), body.len());

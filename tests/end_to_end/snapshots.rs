@@ -7,15 +7,15 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 
-use super::clients::run;
-use super::repositories::{LIST, RELEASE, date, pool, publish, update};
+use super::clients::run_command;
+use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, http_date, pool_path, publish};
 use super::site::site_with;
 
 /// A client that sends all requests on one connection, as apt does.
 struct Client(Connection);
 
 impl Client {
-    fn of(node: &Node) -> Self {
+    fn connect(node: &Node) -> Self {
         Self(Connection::open(&node.address()))
     }
 
@@ -29,8 +29,8 @@ impl Client {
     }
 
     /// Fetches the top-level metadata. Returns the index digest that it lists and the day of its publication.
-    fn root(&mut self, origin: &Origin) -> (String, u8) {
-        let response = self.get(origin, RELEASE);
+    fn get_release(&mut self, origin: &Origin) -> (String, u8) {
+        let response = self.get(origin, RELEASE_PATH);
         assert_eq!(response.status, 200);
         let text = String::from_utf8(response.body).unwrap();
         let list = text.lines().find(|line| line.ends_with("Packages")).unwrap();
@@ -39,8 +39,8 @@ impl Client {
     }
 
     /// Fetches the package index and returns the package digest that it lists.
-    fn list(&mut self, origin: &Origin, digest: &str) -> String {
-        let list = self.get(origin, LIST).body;
+    fn get_packages(&mut self, origin: &Origin, digest: &str) -> String {
+        let list = self.get(origin, PACKAGES_PATH).body;
         assert_eq!(sha256(&list), digest, "the list is of another generation than the root");
         let list = String::from_utf8(list).unwrap();
         list.lines().find_map(|line| line.strip_prefix("SHA256: ")).unwrap().to_owned()
@@ -53,21 +53,21 @@ fn client_gets_the_index_that_matches_its_metadata() {
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
-    let (mut slow, mut quick) = (Client::of(&node), Client::of(&node));
-    let (digest, _) = quick.root(&origin);
-    quick.list(&origin, &digest);
-    let (digest, day) = slow.root(&origin);
+    let (mut slow, mut quick) = (Client::connect(&node), Client::connect(&node));
+    let (digest, _) = quick.get_release(&origin);
+    quick.get_packages(&origin, &digest);
+    let (digest, day) = slow.get_release(&origin);
     assert_eq!(day, 1);
 
     publish(&origin, 2, &[("hello", &second)]);
-    let (newer, day) = quick.root(&origin);
+    let (newer, day) = quick.get_release(&origin);
     assert_eq!(day, 2);
-    assert_eq!(quick.list(&origin, &newer), sha256(&second));
-    assert!(quick.get(&origin, &pool("hello")).body == second);
-    assert_eq!(slow.list(&origin, &digest), sha256(&first), "it is still there for who has begun with it");
-    let (newest, _) = slow.root(&origin);
+    assert_eq!(quick.get_packages(&origin, &newer), sha256(&second));
+    assert!(quick.get(&origin, &pool_path("hello")).body == second);
+    assert_eq!(slow.get_packages(&origin, &digest), sha256(&first), "it is still there for who has begun with it");
+    let (newest, _) = slow.get_release(&origin);
     assert_eq!(newest, newer);
-    assert_eq!(slow.list(&origin, &newest), sha256(&second));
+    assert_eq!(slow.get_packages(&origin, &newest), sha256(&second));
 }
 
 #[test]
@@ -76,19 +76,23 @@ fn response_for_one_client_is_not_a_fast_path_for_another() {
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
-    let (mut slow, mut quick) = (Client::of(&node), Client::of(&node));
+    let (mut slow, mut quick) = (Client::connect(&node), Client::connect(&node));
     for client in [&mut slow, &mut quick] {
-        let (digest, _) = client.root(&origin);
-        client.list(&origin, &digest);
+        let (digest, _) = client.get_release(&origin);
+        client.get_packages(&origin, &digest);
     }
     let plain = |client: &mut Client| {
-        client.0.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&pool("hello")), origin.address()));
+        client.0.send(&format!(
+            "GET {} HTTP/1.1\r\nHost: {}\r\n\r\n",
+            origin.url(&pool_path("hello")),
+            origin.address()
+        ));
         client.0.read_response(false).expect("an answer").body
     };
     assert!(plain(&mut slow) == first);
     publish(&origin, 2, &[("hello", &second)]);
-    let (digest, _) = quick.root(&origin);
-    quick.list(&origin, &digest);
+    let (digest, _) = quick.get_release(&origin);
+    quick.get_packages(&origin, &digest);
     // Repeat the requests often enough for a response to enter the fast path.
     for _ in 0..3 {
         assert!(plain(&mut slow) == first && plain(&mut quick) == second);
@@ -104,23 +108,23 @@ fn incomplete_generation_is_not_served() {
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
-    let mut client = Client::of(&node);
-    let (old, _) = client.root(&origin);
-    client.list(&origin, &old);
+    let mut client = Client::connect(&node);
+    let (old, _) = client.get_release(&origin);
+    client.get_packages(&origin, &old);
 
     // Publish new top-level metadata before its package index.
-    let list = node.get(&origin.url(LIST)).body;
+    let list = node.get(&origin.url(PACKAGES_PATH)).body;
     publish(&origin, 2, &[("hello", &second)]);
-    origin.put(LIST, Page::new(list));
+    origin.put(PACKAGES_PATH, Page::new(list));
     for _ in 0..2 {
-        assert_eq!(client.root(&origin), (old.clone(), 1));
-        client.list(&origin, &old);
+        assert_eq!(client.get_release(&origin), (old.clone(), 1));
+        client.get_packages(&origin, &old);
     }
     publish(&origin, 2, &[("hello", &second)]);
-    let (new, day) = client.root(&origin);
+    let (new, day) = client.get_release(&origin);
     assert_eq!(day, 2);
-    assert_eq!(client.list(&origin, &new), sha256(&second));
-    assert!(client.get(&origin, &pool("hello")).body == second);
+    assert_eq!(client.get_packages(&origin, &new), sha256(&second));
+    assert!(client.get(&origin, &pool_path("hello")).body == second);
 }
 
 #[test]
@@ -131,20 +135,20 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
         publish(origin, 1, &[("hello", &first)]);
     }
     let node = Node::start(&[origin.address(), other.address()], "");
-    let mut client = Client::of(&node);
-    let (old, _) = client.root(&origin);
-    client.list(&origin, &old);
+    let mut client = Client::connect(&node);
+    let (old, _) = client.get_release(&origin);
+    client.get_packages(&origin, &old);
     // Simulate a disk that stalls while the catalogue is written: opening a FIFO for writing blocks until there is a
     // reader.
     let pipe = node.dir().join("cache/catalogue/roots.log");
     std::fs::remove_file(&pipe).unwrap();
-    run(Command::new("mkfifo").arg(&pipe));
-    node.get(&other.url(RELEASE));
+    run_command(Command::new("mkfifo").arg(&pipe));
+    node.get(&other.url(RELEASE_PATH));
     node.wait_for(|| node.status()["repos"].as_array().is_some_and(|known| known.len() == 2));
     publish(&origin, 2, &[("hello", &second)]);
     for _ in 0..2 {
-        let (digest, day) = client.root(&origin);
-        assert_eq!(client.list(&origin, &digest), sha256(if day == 1 { &first } else { &second }));
+        let (digest, day) = client.get_release(&origin);
+        assert_eq!(client.get_packages(&origin, &digest), sha256(if day == 1 { &first } else { &second }));
     }
     let mut written = std::fs::File::open(&pipe).unwrap();
     std::fs::remove_file(&pipe).unwrap();
@@ -154,9 +158,9 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
 
 /// Returns whether a new client gets the complete second generation.
 fn client_of_second(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
-    let mut client = Client::of(node);
-    let (digest, day) = client.root(origin);
-    day == 2 && client.list(origin, &digest) == sha256(hello)
+    let mut client = Client::connect(node);
+    let (digest, day) = client.get_release(origin);
+    day == 2 && client.get_packages(origin, &digest) == sha256(hello)
 }
 
 #[test]
@@ -165,20 +169,20 @@ fn client_is_tracked_on_the_generation_that_it_revalidated() {
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
     let node = Node::start(&[origin.address()], "");
-    let mut slow = Client::of(&node);
-    let (old, _) = slow.root(&origin);
-    slow.list(&origin, &old);
+    let mut slow = Client::connect(&node);
+    let (old, _) = slow.get_release(&origin);
+    slow.get_packages(&origin, &old);
     let mut ask = |method: &str, header: &str| {
-        let request = format!("{method} {} HTTP/1.1\r\nHost: {}\r\n", origin.url(RELEASE), origin.address());
+        let request = format!("{method} {} HTTP/1.1\r\nHost: {}\r\n", origin.url(RELEASE_PATH), origin.address());
         slow.0.send(&format!("{request}{header}\r\n\r\n"));
         slow.0.read_response(true).expect("an answer").status
     };
     // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
-    assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", date(1))), 304);
+    assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
     publish(&origin, 2, &[("hello", &second)]);
     assert!(client_of_second(&node, &origin, &second));
     assert_eq!(ask("HEAD", "Accept: */*"), 200);
-    assert_eq!(slow.list(&origin, &old), sha256(&first), "it still has the first");
+    assert_eq!(slow.get_packages(&origin, &old), sha256(&first), "it still has the first");
 }
 
 #[test]
@@ -187,19 +191,19 @@ fn metadata_from_a_peer_comes_with_the_files_that_it_lists() {
     let (first, second) = (content(1, 50_000), content(2, 50_000));
     publish(&origin, 1, &[("hello", &first)]);
     let mut site = site_with(2, &origin, "[freshness]\nmetadata = \"2s\"\n");
-    site.iter().for_each(|node| update(node, &origin));
+    site.iter().for_each(|node| fetch_metadata(node, &origin));
     publish(&origin, 2, &[("hello", &second)]);
-    update(&site[0], &origin);
-    let [root, list] = [RELEASE, LIST].map(|path| site[0].get(&origin.url(path)).body);
+    fetch_metadata(&site[0], &origin);
+    let [root, list] = [RELEASE_PATH, PACKAGES_PATH].map(|path| site[0].get(&origin.url(path)).body);
     // Upstream replaces the package index at the same path.
-    origin.put(LIST, Page::new(vec![b'x'; list.len()]));
+    origin.put(PACKAGES_PATH, Page::new(vec![b'x'; list.len()]));
     // The first node keeps revalidating upstream, and the second node gets the result from it on demand.
     site[1].wait_for(|| {
-        site[0].get_with(&origin.url(RELEASE), &["Cache-Control: no-cache"]);
-        site[1].get(&origin.url(RELEASE)).body == root
+        site[0].get_with(&origin.url(RELEASE_PATH), &["Cache-Control: no-cache"]);
+        site[1].get(&origin.url(RELEASE_PATH)).body == root
     });
     site[0].kill();
-    assert!(site[1].get_with(&origin.url(LIST), &["Cache-Control: max-age=0"]).body == list);
+    assert!(site[1].get_with(&origin.url(PACKAGES_PATH), &["Cache-Control: max-age=0"]).body == list);
 }
 
 #[test]
@@ -210,14 +214,14 @@ fn lagging_mirror_does_not_roll_back_a_repository() {
     publish(&lagging, 1, &[("hello", &first)]);
     let more = format!("[repos.lab]\nupstreams = [\"{}\", \"{}\"]\n", current.url("/d"), lagging.url("/d"));
     let node = Node::start(&[current.address(), lagging.address()], &more);
-    let mut client = Client::of(&node);
-    let (digest, day) = client.root(&current);
+    let mut client = Client::connect(&node);
+    let (digest, day) = client.get_release(&current);
     assert_eq!(day, 2);
-    client.list(&current, &digest);
+    client.get_packages(&current, &digest);
     current.set_down(true);
     for _ in 0..3 {
-        assert_eq!(client.root(&current), (digest.clone(), 2));
-        assert_eq!(client.list(&current, &digest), sha256(&second));
+        assert_eq!(client.get_release(&current), (digest.clone(), 2));
+        assert_eq!(client.get_packages(&current, &digest), sha256(&second));
     }
 }
 
@@ -237,22 +241,22 @@ fn no_client_ever_sees_two_generations_mixed() {
     let nodes = [Node::start(&allow, &more), Node::start(&allow, &more)];
     // Start with consistent mirrors, because the node needs one complete generation to fall back on.
     for node in &nodes {
-        let mut client = Client::of(node);
-        let (digest, _) = client.root(&origins[0]);
-        client.list(&origins[0], &digest);
+        let mut client = Client::connect(node);
+        let (digest, _) = client.get_release(&origins[0]);
+        client.get_packages(&origins[0], &digest);
     }
     let is_over = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (i, node) in nodes.iter().cycle().take(4).enumerate() {
             let (origin, is_over) = (&origins[i % 2], &is_over);
             scope.spawn(move || {
-                let (mut client, mut latest) = (Client::of(node), 0);
+                let (mut client, mut latest) = (Client::connect(node), 0);
                 loop {
                     let is_last = is_over.load(std::sync::atomic::Ordering::SeqCst);
-                    let (digest, day) = client.root(origin);
+                    let (digest, day) = client.get_release(origin);
                     assert!(day >= latest, "it went back from {latest} to {day}");
                     latest = day;
-                    assert_eq!(client.list(origin, &digest), sha256(&body(day)));
+                    assert_eq!(client.get_packages(origin, &digest), sha256(&body(day)));
                     if is_last {
                         assert_eq!(latest, DAYS);
                         return;
@@ -262,15 +266,15 @@ fn no_client_ever_sees_two_generations_mixed() {
         }
         for day in 2..=DAYS {
             for origin in &origins {
-                let list = origin.page(LIST);
+                let list = origin.page(PACKAGES_PATH);
                 publish(origin, day, &[("hello", &body(day))]);
-                let new = origin.page(LIST);
-                origin.put(LIST, list);
+                let new = origin.page(PACKAGES_PATH);
+                origin.put(PACKAGES_PATH, list);
                 // Wait until a client has requested the new top-level metadata while its index is still missing.
-                let asked = || origins.iter().map(|origin| origin.requests(RELEASE).len()).sum::<usize>();
+                let asked = || origins.iter().map(|origin| origin.requests(RELEASE_PATH).len()).sum::<usize>();
                 let before = asked();
                 nodes[0].wait_for(|| asked() > before);
-                origin.put(LIST, new);
+                origin.put(PACKAGES_PATH, new);
             }
         }
         is_over.store(true, std::sync::atomic::Ordering::SeqCst);
@@ -286,30 +290,30 @@ fn a_mirror_that_lags_hides_no_newer_generation_of_another() {
         publish(origin, 2, &[("hello", &body(2))]);
     }
     let node = Node::start(&[lagging.address(), current.address()], &more);
-    let mut client = Client::of(&node);
-    let (digest, _) = client.root(&lagging);
-    client.list(&lagging, &digest);
+    let mut client = Client::connect(&node);
+    let (digest, _) = client.get_release(&lagging);
+    client.get_packages(&lagging, &digest);
     publish(&lagging, 1, &[("hello", &body(1))]);
     publish(&current, 3, &[("hello", &body(3))]);
-    let (digest, day) = client.root(&lagging);
-    assert_eq!((day, client.list(&lagging, &digest)), (3, sha256(&body(3))));
+    let (digest, day) = client.get_release(&lagging);
+    assert_eq!((day, client.get_packages(&lagging, &digest)), (3, sha256(&body(3))));
 }
 
 /// Publishes a generation with a package index for each of the given components.
-fn publish_lists(origin: &Origin, day: u8, lists: &[(&str, Misbehaviour)]) {
-    let mut release = format!("Suite: stable\nDate: {} UTC\nSHA256:\n", date(day));
-    let modified = format!("{} GMT", date(day));
+fn publish_indexes(origin: &Origin, day: u8, lists: &[(&str, Misbehaviour)]) {
+    let mut release = format!("Suite: stable\nDate: {} UTC\nSHA256:\n", http_date(day));
+    let modified = format!("{} GMT", http_date(day));
     for (component, failure) in lists {
         let list = format!("Package: p{day}\nFilename: pool/{component}\n");
         let path = format!("{component}/binary-amd64/Packages");
         release += &format!(" {} {} {path}\n", sha256(list.as_bytes()), list.len());
         let page = Page::new(list.into_bytes()).modified(&modified);
-        origin.put(&list_of(component), page.with_misbehaviour(failure.clone()));
+        origin.put(&index_of(component), page.with_misbehaviour(failure.clone()));
     }
-    origin.put(RELEASE, Page::new(release.into_bytes()).modified(&modified));
+    origin.put(RELEASE_PATH, Page::new(release.into_bytes()).modified(&modified));
 }
 
-fn list_of(component: &str) -> String {
+fn index_of(component: &str) -> String {
     format!("/d/dists/stable/{component}/binary-amd64/Packages")
 }
 
@@ -317,23 +321,23 @@ fn list_of(component: &str) -> String {
 fn slow_parts_of_a_generation_are_requested_concurrently() {
     let origin = Origin::start();
     let components = ["main", "contrib", "extra"];
-    let lists = components.map(list_of);
+    let lists = components.map(index_of);
     let publish = |day: u8, failure: Misbehaviour| {
-        publish_lists(&origin, day, &components.map(|component| (component, failure.clone())))
+        publish_indexes(&origin, day, &components.map(|component| (component, failure.clone())))
     };
     publish(1, Misbehaviour::None);
     let node = Node::start(&[origin.address()], "");
     let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]);
-    assert_eq!(get(RELEASE).status, 200);
+    assert_eq!(get(RELEASE_PATH).status, 200);
     lists.iter().for_each(|path| assert_eq!(get(path).status, 200));
     publish(2, Misbehaviour::NoResponse);
     std::thread::scope(|scope| {
-        scope.spawn(|| get(RELEASE));
+        scope.spawn(|| get(RELEASE_PATH));
         // All indexes are requested before any of the responses has arrived.
         node.wait_for(|| lists.iter().all(|path| origin.requests(path).len() == 2));
         origin.release();
     });
-    node.wait_for(|| get(RELEASE).body == *origin.page(RELEASE).body);
+    node.wait_for(|| get(RELEASE_PATH).body == *origin.page(RELEASE_PATH).body);
 }
 
 #[test]
@@ -341,24 +345,24 @@ fn index_requested_only_once_is_not_prefetched() {
     let origin = Origin::start();
     let contents = "/d/dists/stable/main/Contents-amd64";
     let publish = |day: u8, failure: Misbehaviour| {
-        publish_lists(&origin, day, &[("main", Misbehaviour::None)]);
+        publish_indexes(&origin, day, &[("main", Misbehaviour::None)]);
         let index = format!("bin/p{day} admin/p{day}\n").into_bytes();
-        let mut release = String::from_utf8(origin.page(RELEASE).body.to_vec()).unwrap();
+        let mut release = String::from_utf8(origin.page(RELEASE_PATH).body.to_vec()).unwrap();
         release += &format!(" {} {} main/Contents-amd64\n", sha256(&index), index.len());
-        let modified = format!("{} GMT", date(day));
+        let modified = format!("{} GMT", http_date(day));
         origin.put(contents, Page::new(index).modified(&modified).with_misbehaviour(failure));
-        origin.put(RELEASE, Page::new(release.into_bytes()).modified(&modified));
+        origin.put(RELEASE_PATH, Page::new(release.into_bytes()).modified(&modified));
     };
     let node = Node::start(&[origin.address()], "");
     let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]).body;
     let update = |paths: &[&str]| paths.iter().for_each(|path| assert_eq!(get(path), *origin.page(path).body));
     publish(1, Misbehaviour::None);
-    update(&[RELEASE, &list_of("main"), contents]);
+    update(&[RELEASE_PATH, &index_of("main"), contents]);
     publish(2, Misbehaviour::None);
-    update(&[RELEASE, &list_of("main")]);
+    update(&[RELEASE_PATH, &index_of("main")]);
     for day in 3..6 {
         publish(day, Misbehaviour::NoResponse);
-        update(&[RELEASE, &list_of("main")]);
+        update(&[RELEASE_PATH, &index_of("main")]);
     }
     assert_eq!(origin.requests(contents).len(), 2, "who wanted it yesterday will want it today, but not for ever");
 }
@@ -367,30 +371,30 @@ fn index_requested_only_once_is_not_prefetched() {
 fn unused_index_is_no_longer_fetched_and_delays_nothing() {
     let origin = Origin::start();
     let publish =
-        |day: u8, extra: Misbehaviour| publish_lists(&origin, day, &[("main", Misbehaviour::None), ("extra", extra)]);
+        |day: u8, extra: Misbehaviour| publish_indexes(&origin, day, &[("main", Misbehaviour::None), ("extra", extra)]);
     let node = Node::start(&[origin.address()], "");
     let get = |path: &str| node.get_with(&origin.url(path), &["Cache-Control: max-age=0"]).body;
     let update = |components: &[&str]| {
-        assert_eq!(get(RELEASE), *origin.page(RELEASE).body);
+        assert_eq!(get(RELEASE_PATH), *origin.page(RELEASE_PATH).body);
         components
             .iter()
-            .for_each(|component| assert_eq!(get(&list_of(component)), *origin.page(&list_of(component)).body));
+            .for_each(|component| assert_eq!(get(&index_of(component)), *origin.page(&index_of(component)).body));
     };
     publish(1, Misbehaviour::None);
     update(&["main", "extra"]);
     publish(2, Misbehaviour::None);
     update(&["main"]);
-    assert_eq!(origin.requests(&list_of("extra")).len(), 2, "who wanted it yesterday will want it today");
+    assert_eq!(origin.requests(&index_of("extra")).len(), 2, "who wanted it yesterday will want it today");
     for day in 3..10 {
         publish(day, Misbehaviour::None);
         update(&["main"]);
     }
-    let fetched = origin.requests(&list_of("extra")).len();
+    let fetched = origin.requests(&index_of("extra")).len();
     assert!(fetched < 6, "{fetched} times");
     // The client gets the new top-level metadata immediately, as it would from upstream.
     publish(10, Misbehaviour::NoResponse);
     update(&["main"]);
-    assert_eq!(origin.requests(&list_of("extra")).len(), fetched);
+    assert_eq!(origin.requests(&index_of("extra")).len(), fetched);
     // A client that requests the unused index again still gets it.
     publish(11, Misbehaviour::None);
     update(&["main", "extra"]);

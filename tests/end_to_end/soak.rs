@@ -18,11 +18,11 @@ use imirror_tests::node::{Node, flip_byte, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 
-use super::site::{alive, member};
+use super::site::{live_node_count, start_member};
 
-const NODES: usize = 3;
-const MIRRORS: usize = 2;
-const CLIENTS: usize = 6;
+const NODE_COUNT: usize = 3;
+const MIRROR_COUNT: usize = 2;
+const CLIENT_COUNT: usize = 6;
 const DEFAULT_SEED: u64 = 1;
 const DEFAULT_ROUNDS: usize = 8;
 const SESSIONS_PER_ROUND: usize = 24;
@@ -33,7 +33,7 @@ const BASE_PACKAGES: usize = 24;
 const PACKAGES_PER_GENERATION: usize = 2;
 const CACHE_SIZE: &str = "2MiB";
 
-const RELEASE: &str = "/d/dists/stable/InRelease";
+const RELEASE_PATH: &str = "/d/dists/stable/InRelease";
 
 #[test]
 fn overlapping_faults_cause_no_wrong_bytes_and_no_unexcused_failures() {
@@ -133,11 +133,11 @@ impl Round {
     /// Plans a round with a fault of a mirror, a full disk, a purge and, in every other round, a killed node. The
     /// kinds rotate, so that four rounds contain every kind.
     fn plan(number: usize, random: &mut Random) -> Self {
-        let victim = random.below(NODES);
+        let victim = random.below(NODE_COUNT);
         let mut faults = vec![
-            [Fault::Cut, Fault::Busy, Fault::Damage][number % 3](random.below(MIRRORS)),
-            Fault::FullDisk(random.below(NODES)),
-            Fault::Purge((victim + 1) % NODES),
+            [Fault::Cut, Fault::Busy, Fault::Damage][number % 3](random.below(MIRROR_COUNT)),
+            Fault::FullDisk(random.below(NODE_COUNT)),
+            Fault::Purge((victim + 1) % NODE_COUNT),
         ];
         if number % 2 == 1 {
             faults.push([Fault::Kill, Fault::FlipBits][number / 2 % 2](victim));
@@ -166,7 +166,7 @@ impl Round {
             std::iter::from_fn(next_session).flat_map(|session| session.run(&addresses, internet)).collect()
         };
         std::thread::scope(|scope| {
-            let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(client)).collect();
+            let clients: Vec<_> = (0..CLIENT_COUNT).map(|_| scope.spawn(client)).collect();
             for step in &self.steps {
                 match *step {
                     Step::Session(ref session) => sender.send(session).unwrap(),
@@ -175,7 +175,7 @@ impl Round {
                     Step::Begin(Fault::FlipBits(node)) => site.kill_and_flip_bits(node),
                     Step::End(Fault::Kill(node) | Fault::FlipBits(node)) => site.nodes[node].run(),
                     Step::Begin(Fault::FullDisk(node)) => site.fill_disk(node),
-                    Step::End(Fault::FullDisk(node)) => std::fs::remove_file(site.filler(node)).unwrap(),
+                    Step::End(Fault::FullDisk(node)) => std::fs::remove_file(site.filler_file(node)).unwrap(),
                     Step::Begin(Fault::Purge(node)) | Step::End(Fault::Purge(node)) => {
                         site.purge(node, internet, random);
                     }
@@ -201,10 +201,10 @@ struct Site {
 impl Site {
     /// Starts the nodes, each with its cache on a small file system of its own.
     fn start(internet: &Internet) -> Self {
-        let addresses: Vec<_> = (0..NODES).map(|_| free_port()).collect();
+        let addresses: Vec<_> = (0..NODE_COUNT).map(|_| free_port()).collect();
         let mirrors: Vec<_> = internet.mirrors.iter().map(Origin::address).collect();
         let start = |index| {
-            let node = member(index, &addresses, &mirrors, "")
+            let node = start_member(index, &addresses, &mirrors, "")
                 .with_variable("IMIRROR_CACHE_SIZE", CACHE_SIZE)
                 .with_variable("IMIRROR_MEMORY_SIZE", "256KiB");
             let namespace = Namespace::new();
@@ -213,7 +213,7 @@ impl Site {
             node.run();
             node
         };
-        let site = Self { nodes: (0..NODES).map(start).collect(), addresses };
+        let site = Self { nodes: (0..NODE_COUNT).map(start).collect(), addresses };
         site.settle();
         site
     }
@@ -224,7 +224,7 @@ impl Site {
     /// purge ensures that no request of the next round joins it.
     fn settle(&self) {
         for node in &self.nodes {
-            node.wait_for(|| alive(node) == NODES);
+            node.wait_for(|| live_node_count(node) == NODE_COUNT);
             for download in node.status()["flights"].as_array().unwrap() {
                 node.command(&["purge", download["url"].as_str().unwrap()]).output().unwrap();
             }
@@ -244,7 +244,7 @@ impl Site {
             }
             node.wait_for(|| {
                 let status = node.status();
-                (0..MIRRORS).all(|mirror| status["repos"][mirror]["roots"][0]["packages"] == newest.packages)
+                (0..MIRROR_COUNT).all(|mirror| status["repos"][mirror]["roots"][0]["packages"] == newest.packages)
             });
         }
     }
@@ -259,19 +259,20 @@ impl Site {
         }
     }
 
-    fn filler(&self, node: usize) -> PathBuf {
+    fn filler_file(&self, node: usize) -> PathBuf {
         self.nodes[node].namespace().path(&self.nodes[node].dir().join("cache/filler"))
     }
 
     fn fill_disk(&self, node: usize) {
-        let error = std::io::copy(&mut std::io::repeat(0), &mut File::create(self.filler(node)).unwrap()).unwrap_err();
+        let error =
+            std::io::copy(&mut std::io::repeat(0), &mut File::create(self.filler_file(node)).unwrap()).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     }
 
     fn purge(&self, node: usize, internet: &Internet, random: &mut Random) {
         let repository = internet.repository.read().unwrap();
         let package = &repository.packages[Session::choose(random.below(1 << 16), repository.packages.len())];
-        let url = internet.mirrors[random.below(MIRRORS)].url(&package.path);
+        let url = internet.mirrors[random.below(MIRROR_COUNT)].url(&package.path);
         // The exit status is not checked: the package may not be cached, and a peer may be down.
         self.nodes[node].command(&["purge", &url]).output().unwrap();
     }
@@ -299,13 +300,13 @@ struct Repository {
     packages: Vec<Published>,
     index: String,
     generations: Vec<Generation>,
-    mirror_faults: [Option<Fault>; MIRRORS],
+    mirror_faults: [Option<Fault>; MIRROR_COUNT],
 }
 
 /// The repository and the mirrors that serve it.
 struct Internet {
     repository: RwLock<Repository>,
-    mirrors: [Origin; MIRRORS],
+    mirrors: [Origin; MIRROR_COUNT],
 }
 
 impl Internet {
@@ -345,12 +346,12 @@ impl Internet {
             "Suite: stable\nDate: {date} UTC\nAcquire-By-Hash: yes\nSHA256:\n {digest} {len} main/binary-amd64/Packages\n"
         );
         let generation = Generation {
-            release: file(RELEASE.into(), release.into_bytes()),
+            release: file(RELEASE_PATH.into(), release.into_bytes()),
             index: file(format!("/d/dists/stable/main/binary-amd64/by-hash/SHA256/{digest}"), index),
             packages: repository.packages.len(),
         };
         repository.generations.push(generation);
-        (0..MIRRORS).for_each(|mirror| self.upload(&repository, mirror));
+        (0..MIRROR_COUNT).for_each(|mirror| self.upload(&repository, mirror));
     }
 
     fn set_fault(&self, mirror: usize, fault: Option<Fault>) {
@@ -404,8 +405,8 @@ impl Session {
     fn plan(random: &mut Random) -> Self {
         let styles = [Style::Plain, Style::Plain, Style::Plain, Style::NoCache, Style::Range, Style::HangUp];
         Self {
-            node: random.below(NODES),
-            mirror: random.below(MIRRORS),
+            node: random.below(NODE_COUNT),
+            mirror: random.below(MIRROR_COUNT),
             packages: std::array::from_fn(|_| (random.below(1 << 16), styles[random.below(styles.len())])),
         }
     }
@@ -417,7 +418,7 @@ impl Session {
 
     fn run(&self, nodes: &[SocketAddr], internet: &Internet) -> Vec<Outcome> {
         let mut client = Client { node: nodes[self.node], mirror: &internet.mirrors[self.mirror], connection: None };
-        let response = client.get(RELEASE, Style::Revalidate, 0..0);
+        let response = client.get(RELEASE_PATH, Style::Revalidate, 0..0);
         // Any generation is acceptable here, because a node serves stale metadata while upstream is slow.
         // `Site::update_all` checks that the nodes catch up.
         let generation = {
@@ -443,7 +444,9 @@ impl Session {
 
     fn judge(&self, file: &Published, style: Style, response: Option<Response>) -> Outcome {
         Outcome {
-            verdict: response.as_ref().map_or(Verdict::Failed, |response| Verdict::of(file, style, response)),
+            verdict: response
+                .as_ref()
+                .map_or(Verdict::Failed, |response| Verdict::from_response(file, style, response)),
             node: self.node,
             mirror: self.mirror,
             is_base_package: file.damaged.is_some(),
@@ -512,7 +515,7 @@ enum Verdict {
 }
 
 impl Verdict {
-    fn of(file: &Published, style: Style, response: &Response) -> Self {
+    fn from_response(file: &Published, style: Style, response: &Response) -> Self {
         let (range, damaged) = match response.status {
             200 => (0..file.page.body.len(), Self::DamagedFile),
             206 if style == Style::Range => (middle_third(file), Self::DamagedRange),

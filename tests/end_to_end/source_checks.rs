@@ -23,18 +23,18 @@ impl Findings {
     }
 }
 
-fn root() -> &'static Path {
+fn workspace_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-fn read(name: &str) -> String {
-    std::fs::read_to_string(root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
+fn read_source(name: &str) -> String {
+    std::fs::read_to_string(workspace_root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
 }
 
 /// Returns the text of the matching files under `dir`, keyed by their path from the repository root.
-fn files(dir: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, String> {
+fn files_under(dir: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
-    let mut dirs = vec![root().join(dir)];
+    let mut dirs = vec![workspace_root().join(dir)];
     while let Some(dir) = dirs.pop() {
         for file in std::fs::read_dir(dir).unwrap() {
             let path = file.unwrap().path();
@@ -47,7 +47,7 @@ fn files(dir: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Stri
             } else if is_wanted(&path) {
                 // Treat binary files as empty.
                 let text = std::fs::read_to_string(&path).unwrap_or_default();
-                found.insert(path.strip_prefix(root()).unwrap().to_owned(), text);
+                found.insert(path.strip_prefix(workspace_root()).unwrap().to_owned(), text);
             }
         }
     }
@@ -55,12 +55,12 @@ fn files(dir: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf, Stri
     found
 }
 
-fn rust(dir: &str) -> BTreeMap<PathBuf, String> {
-    files(dir, |path| path.extension().is_some_and(|extension| extension == "rs"))
+fn rust_sources(dir: &str) -> BTreeMap<PathBuf, String> {
+    files_under(dir, |path| path.extension().is_some_and(|extension| extension == "rs"))
 }
 
 /// Returns the numbered lines of a file, excluding comments and tests.
-fn code<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
+fn code_lines<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     let only_tests =
         path.file_name().unwrap() == "tests.rs" || path.components().any(|part| part.as_os_str() == "tests");
     // Test code is at the end of a file. It can include fixtures that other modules use.
@@ -74,7 +74,7 @@ fn code<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)
 }
 
 /// Returns the spans of `text` that are enclosed in backticks.
-fn backticked(text: &str) -> impl Iterator<Item = &str> {
+fn backticked_words(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
@@ -91,16 +91,16 @@ fn has_word(text: &str, word: &str) -> bool {
 
 #[test]
 fn a_module_imports_only_modules_to_its_left() {
-    let architecture = read("ARCHITECTURE.md");
+    let architecture = read_source("ARCHITECTURE.md");
     let line = architecture.lines().find(|line| line.trim().starts_with("os < ")).expect("the list of layers");
     let layers: Vec<&str> = line.trim().split(" < ").collect();
-    let library = read("node/src/lib.rs");
+    let library = read_source("node/src/lib.rs");
     let modules: Vec<&str> =
         library.lines().filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';')).chain(["main"]).collect();
     assert_eq!(layers, modules, "ARCHITECTURE.md and lib.rs name the same modules in the same order");
     let place = |name: &str| layers.iter().position(|layer| *layer == name);
     let mut findings = Findings::default();
-    for (path, text) in rust("node/src") {
+    for (path, text) in rust_sources("node/src") {
         let layer = path.iter().nth(2).unwrap().to_str().unwrap().trim_end_matches(".rs");
         let Some(own) = place(layer) else { continue };
         // The layering rule also applies to tests.
@@ -125,7 +125,7 @@ fn every_file_is_part_of_the_program() {
         ("tests/src", &["lib.rs"]),
         ("tests/end_to_end", &["main.rs"]),
     ] {
-        let files = rust(dir);
+        let files = rust_sources(dir);
         for path in files.keys() {
             let inside = path.strip_prefix(dir).unwrap();
             if roots.iter().any(|root| inside == Path::new(root)) {
@@ -151,19 +151,19 @@ fn every_file_is_part_of_the_program() {
 
 #[test]
 fn items_named_in_the_architecture_document_exist() {
-    let text = read("ARCHITECTURE.md");
-    let mut files = rust("node/src");
-    files.extend(rust("protocol/src"));
+    let text = read_source("ARCHITECTURE.md");
+    let mut files = rust_sources("node/src");
+    files.extend(rust_sources("protocol/src"));
     let source = Path::new("node/src");
     let mut findings = Findings::default();
-    for name in backticked(&text) {
+    for name in backticked_words(&text) {
         let name = name.trim();
         if name.ends_with(".rs") {
             // A file can be named with or without its directory.
             let there = files.keys().any(|path| path.ends_with(name));
             findings.add(there, || format!("there is no file `{name}`"));
         } else if name.ends_with('/') && is_name(name.trim_end_matches('/')) {
-            let there = root().join(source).join(name).is_dir() || root().join(name).is_dir();
+            let there = workspace_root().join(source).join(name).is_dir() || workspace_root().join(name).is_dir();
             findings.add(there, || format!("there is no folder `{name}`"));
         } else if name.contains("::") {
             // The path consists of modules, optionally followed by an item in the last module.
@@ -179,8 +179,8 @@ fn items_named_in_the_architecture_document_exist() {
         }
     }
     let tests = text.split("## Tests").nth(1).expect("a section on tests");
-    let main = read("tests/end_to_end/main.rs");
-    for name in backticked(tests).filter(|name| is_name(name)) {
+    let main = read_source("tests/end_to_end/main.rs");
+    for name in backticked_words(tests).filter(|name| is_name(name)) {
         findings.add(has_word(&main, name), || format!("tests/end_to_end has no module `{name}`"));
     }
     findings.assert_empty();
@@ -203,7 +203,7 @@ fn the_text_names_no_registry_and_no_machine() {
     let dirs = [("/ro", "ot/"), ("/wo", "rk/"), ("/ho", "me/")];
     let words: Vec<String> = registries.iter().chain(&dirs).map(|(a, b)| [*a, *b].concat()).collect();
     let mut findings = Findings::default();
-    for (path, text) in files(".", |path| path.file_name().unwrap() != "Cargo.lock") {
+    for (path, text) in files_under(".", |path| path.file_name().unwrap() != "Cargo.lock") {
         for (i, line) in text.lines().enumerate() {
             for word in words.iter().filter(|word| line.contains(*word)) {
                 findings.add(false, || format!("{}:{}: {word}", path.display(), i + 1));
@@ -221,7 +221,7 @@ fn comments_contain_no_rule_numbers() {
         !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())
     };
     let mut findings = Findings::default();
-    for (path, text) in ["node", "protocol/src", "simulations", "tests"].into_iter().flat_map(rust) {
+    for (path, text) in ["node", "protocol/src", "simulations", "tests"].into_iter().flat_map(rust_sources) {
         for (i, line) in text.lines().enumerate() {
             let Some((_, comment)) = line.split_once("//") else { continue };
             let found = comment.split(|c: char| !c.is_alphanumeric()).find(|word| is_number(word) || *word == "FAULTS");
@@ -234,8 +234,8 @@ fn comments_contain_no_rule_numbers() {
 #[test]
 fn production_code_has_no_explicit_panics() {
     let mut findings = Findings::default();
-    for (path, text) in rust("node/src") {
-        for (i, line) in code(&path, &text) {
+    for (path, text) in rust_sources("node/src") {
+        for (i, line) in code_lines(&path, &text) {
             for word in [
                 ".unwrap()",
                 ".expect(",
@@ -254,14 +254,14 @@ fn production_code_has_no_explicit_panics() {
 
 /// Returns the operator documentation, keyed by path from the repository root.
 fn documents() -> BTreeMap<PathBuf, String> {
-    let mut documents = files("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
-    documents.extend(files("deploy", |path| path.file_name().is_some_and(|name| name == "README.md")));
-    documents.insert("README.md".into(), read("README.md"));
+    let mut documents = files_under("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
+    documents.extend(files_under("deploy", |path| path.file_name().is_some_and(|name| name == "README.md")));
+    documents.insert("README.md".into(), read_source("README.md"));
     documents
 }
 
 /// Returns the fenced code blocks in `text` whose language is `kind`.
-fn blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
+fn fenced_blocks<'a>(text: &'a str, kind: &str) -> Vec<&'a str> {
     text.split(&format!("```{kind}\n")).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 
@@ -273,8 +273,8 @@ fn documented_commands_and_examples_are_valid() {
     for (path, text) in documents() {
         let path = path.display();
         let lines = text.lines().filter_map(|line| line.strip_prefix("    "));
-        let lines = lines.chain(blocks(&text, "sh").into_iter().flat_map(str::lines));
-        for command in lines.chain(backticked(&text)).filter_map(|text| text.trim().strip_prefix("imirror ")) {
+        let lines = lines.chain(fenced_blocks(&text, "sh").into_iter().flat_map(str::lines));
+        for command in lines.chain(backticked_words(&text)).filter_map(|text| text.trim().strip_prefix("imirror ")) {
             commands += 1;
             let subcommand = command.split_whitespace().next().unwrap();
             let help = Command::new(program()).args([subcommand, "--help"]).output().unwrap();
@@ -290,7 +290,7 @@ fn documented_commands_and_examples_are_valid() {
                 findings.add(has_word(&help, flag), || format!("{path}: `imirror {subcommand}` has no {flag}"));
             }
         }
-        for example in blocks(&text, "toml") {
+        for example in fenced_blocks(&text, "toml") {
             examples += 1;
             let file = dir.path().join("imirror.toml");
             std::fs::write(&file, example).unwrap();
@@ -299,7 +299,7 @@ fn documented_commands_and_examples_are_valid() {
                 format!("{path}: its configuration is wrong: {}", String::from_utf8_lossy(&check.stderr))
             });
         }
-        let beside = root().join(path.to_string()).parent().unwrap().to_owned();
+        let beside = workspace_root().join(path.to_string()).parent().unwrap().to_owned();
         for link in text.split("](").skip(1).map(|rest| rest.split(')').next().unwrap()) {
             let (file, section) = link.split_once('#').unwrap_or((link, ""));
             findings.add(link.contains("://") || beside.join(file).exists(), || format!("{path}: it links to {link}"));
@@ -317,14 +317,14 @@ fn documented_commands_and_examples_are_valid() {
         }
     }
     // The documented settings for each family must match the binary's output.
-    let clients = read("docs/clients.md");
+    let clients = read_source("docs/clients.md");
     let rows = clients.lines().skip_while(|line| !line.starts_with("| family")).skip(2);
     let rows: Vec<&str> = rows.take_while(|line| line.starts_with('|')).collect();
     for row in &rows {
         let family = row.split('|').nth(1).unwrap().trim();
         let output = Command::new(program()).args(["client-config", family, "--node", "NODE:3142"]).output().unwrap();
         let output = String::from_utf8(output.stdout).unwrap();
-        for line in backticked(row) {
+        for line in backticked_words(row) {
             findings.add(output.contains(line), || {
                 format!("docs/clients.md: `client-config {family}` does not say {line}")
             });
@@ -333,7 +333,7 @@ fn documented_commands_and_examples_are_valid() {
     assert_eq!(rows.len(), 5, "families");
     // The checksum differs between builds, so the document shows the command with a placeholder.
     let checked = setup::checked_command("NODE:3142").replace(&setup::sha256(), "SHA256");
-    findings.add(read("docs/security.md").contains(&checked), || {
+    findings.add(read_source("docs/security.md").contains(&checked), || {
         format!("docs/security.md does not have the line {checked}")
     });
     assert!(commands >= 20 && examples >= 2, "{commands} commands and {examples} examples");

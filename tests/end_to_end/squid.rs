@@ -17,14 +17,14 @@ use imirror_tests::node::Node;
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::squid::Squid;
 
-use crate::repositories::{pool, publish, update};
+use crate::repositories::{fetch_metadata, pool_path, publish};
 use crate::site::site_on;
 
 /// Squid settings that cache packages in memory.
-const STORES: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
+const CACHING_CONFIG: &str = "cache_mem 64 MB\nmaximum_object_size_in_memory 8 MB\n";
 
 /// Reads a file from `deploy/squid/` and applies the replacements in `instead`.
-pub(crate) fn deployed(name: &str, instead: &[(&str, &str)]) -> String {
+pub(crate) fn deploy_file(name: &str, instead: &[(&str, &str)]) -> String {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid");
     let text = std::fs::read_to_string(dir.join(name)).unwrap();
     instead.iter().fold(text, |text, (word, other)| {
@@ -39,7 +39,7 @@ pub(crate) fn addresses(count: u8) -> Vec<SocketAddr> {
     (2..2 + count).map(free).collect()
 }
 
-fn site(count: u8, origin: &Origin) -> Vec<Node> {
+fn start_site(count: u8, origin: &Origin) -> Vec<Node> {
     site_on(&addresses(count), &[origin.address()], |_| String::new())
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn assert_body(response: &Response, body: &[u8]) {
 }
 
 /// Fetches a package and returns the route that Squid logged, such as `CARP/127.0.0.2`.
-pub(crate) fn fetched(squid: &Squid, origin: &Origin, number: u32) -> String {
+pub(crate) fn fetch_through_squid(squid: &Squid, origin: &Origin, number: u32) -> String {
     let body = put(origin, number);
     let url = origin.url(&package(number));
     assert_body(&squid.get(&url), &body);
@@ -78,16 +78,16 @@ fn until_fetched(squid: &Squid, origin: &Origin, from: u32, wanted: impl Fn(&str
     let next = Cell::new(from);
     squid.wait_for("another way", || {
         next.set(next.get() + 1);
-        wanted(&fetched(squid, origin, next.get()))
+        wanted(&fetch_through_squid(squid, origin, next.get()))
     });
 }
 
 #[test]
 fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
     let origin = Origin::start();
-    let mut site = site(2, &origin);
+    let mut site = start_site(2, &origin);
     let squid = Squid::with(&snippet(&site[0], &[]));
-    let asked: BTreeSet<String> = (0..16).map(|i| fetched(&squid, &origin, i)).collect();
+    let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(asked, BTreeSet::from(["CARP/127.0.0.2", "CARP/127.0.0.3"].map(String::from)), "each has its share");
     for i in 0..16 {
         let url = origin.url(&package(i));
@@ -106,13 +106,13 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
         let body = put(&origin, i);
         assert_body(&squid.get(&origin.url(&package(i))), &body);
     }
-    assert!(fetched(&squid, &origin, 40).starts_with("CARP/127.0.0.2"));
+    assert!(fetch_through_squid(&squid, &origin, 40).starts_with("CARP/127.0.0.2"));
     site[0].kill();
     for i in 0..64 {
         let body = put(&origin, i);
         assert_body(&squid.get(&origin.url(&package(i))), &body);
     }
-    assert_eq!(fetched(&squid, &origin, 80), "HIER_DIRECT/127.0.0.1");
+    assert_eq!(fetch_through_squid(&squid, &origin, 80), "HIER_DIRECT/127.0.0.1");
     site[0].run();
     until_fetched(&squid, &origin, 100, |asked| asked == "CARP/127.0.0.2");
 }
@@ -127,14 +127,14 @@ fn packages_can_be_selected_by_host() {
         "{refused:?}"
     );
     publish(&one, 1, &[("hello", b"hello")]);
-    update(&nodes[0], &one);
+    fetch_metadata(&nodes[0], &one);
     nodes[0].wait_for(|| nodes[0].status()["repos"].as_array().is_some_and(|repos| !repos.is_empty()));
     let told = nodes[0].command(&["squid-config", "--match", "both", "--json"]).output().unwrap();
     let told: serde_json::Value = serde_json::from_slice(&told.stdout).unwrap();
     assert_eq!(told["hosts"], serde_json::json!(["127.0.0.1"]));
     assert_eq!(told["nodes"][0]["address"], nodes[0].address());
     let squid = Squid::with(told["text"].as_str().unwrap());
-    assert_eq!(fetched(&squid, &one, 1), "CARP/127.0.0.2");
+    assert_eq!(fetch_through_squid(&squid, &one, 1), "CARP/127.0.0.2");
     one.put("/index.html", Page::new(b"hello".to_vec()));
     assert_body(&squid.get(&one.url("/index.html")), b"hello");
     assert_eq!(squid.logged(&one.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
@@ -151,7 +151,7 @@ impl HelperProcess {
     }
 
     /// Sends all `lines` at once and returns the responses and the elapsed time.
-    fn answers(&mut self, lines: Vec<u8>) -> (String, Duration) {
+    fn responses_to(&mut self, lines: Vec<u8>) -> (String, Duration) {
         let count = lines.iter().filter(|byte| **byte == b'\n').count();
         let (mut input, output) = (self.0.stdin.take().unwrap(), self.0.stdout.as_mut().unwrap());
         let began = Instant::now();
@@ -173,7 +173,7 @@ impl HelperProcess {
     }
 
     fn respond_to(&mut self, line: &str) -> String {
-        self.answers(format!("{line}\n").into_bytes()).0
+        self.responses_to(format!("{line}\n").into_bytes()).0
     }
 }
 
@@ -189,16 +189,17 @@ impl Drop for HelperProcess {
 #[test]
 fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     let origin = Origin::start();
-    let mut node = site(1, &origin).pop().unwrap();
+    let mut node = start_site(1, &origin).pop().unwrap();
     publish(&origin, 1, &[("hello", b"hello")]);
-    update(&node, &origin);
-    let url = origin.url(&pool("hello"));
+    fetch_metadata(&node, &origin);
+    let url = origin.url(&pool_path("hello"));
     let (mut rewrite, mut store_id) =
         (HelperProcess::start(&node, &["squid-rewrite"]), HelperProcess::start(&node, &["squid-store-id"]));
     let id = "OK store-id=\"http://store-id.imirror.invalid/sha256/";
     node.wait_for(|| HelperProcess::start(&node, &["squid-store-id"]).respond_to(&url).starts_with(id));
     let extras = "192.0.2.7/- - GET myip=192.0.2.1 myport=3128";
-    let rewritten = format!("OK rewrite-url=\"http://{}/{}{}\"\n", node.address(), origin.address(), pool("hello"));
+    let rewritten =
+        format!("OK rewrite-url=\"http://{}/{}{}\"\n", node.address(), origin.address(), pool_path("hello"));
     assert_eq!(rewrite.respond_to(&format!("{url} {extras}")), rewritten);
     assert_eq!(rewrite.respond_to(&format!("17 {url} {extras}")), format!("17 {rewritten}"));
     assert!(store_id.respond_to(&format!("4 {url} {extras}")).starts_with(&format!("4 {id}")));
@@ -208,7 +209,7 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
             format!("1 http://example.org/ {extras}\n\n2 \n3 http://{long}\n4 example.org:443 192.0.2.7/- - CONNECT\n");
         let mut lines = lines.into_bytes();
         lines.extend(b"5 http://example.org/\xff.rpm\n");
-        assert_eq!(helper.answers(lines).0, "1 ERR\nERR\n2 ERR\n3 ERR\n4 ERR\n5 ERR\n");
+        assert_eq!(helper.responses_to(lines).0, "1 ERR\nERR\n2 ERR\n3 ERR\n4 ERR\n5 ERR\n");
     }
     let many = |count: u32| -> Vec<u8> {
         let line = |i: u32| {
@@ -217,7 +218,7 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
         (0..count).map(line).collect::<String>().into_bytes()
     };
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
-        let (responses, took) = helper.answers(many(100_000));
+        let (responses, took) = helper.responses_to(many(100_000));
         for (i, line) in responses.lines().enumerate() {
             assert!(line.starts_with(&format!("{i} ")), "in their order: {line}");
             assert!(i % 2 == 1 || line.contains(" OK "), "{line}");
@@ -229,7 +230,7 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
         helper.0.stdin.as_ref().unwrap();
         node_is_removed(helper, &url);
-        let (responses, took) = helper.answers(many(100_000));
+        let (responses, took) = helper.responses_to(many(100_000));
         assert!(responses.lines().enumerate().all(|(i, line)| line == format!("{i} ERR")));
         eprintln!("{name} without a node: {:.0} lines a second", 1e5 / took.as_secs_f64());
     }
@@ -247,13 +248,13 @@ fn node_is_removed(helper: &mut HelperProcess, url: &str) {
 #[test]
 fn packages_are_rewritten_to_the_node_while_it_is_up() {
     let origin = Origin::start();
-    let mut node = site(1, &origin).pop().unwrap();
+    let mut node = start_site(1, &origin).pop().unwrap();
     let mut squid = Squid::new();
     let port = node.address().rsplit_once(':').unwrap().1.to_owned();
     let configured = |squid: &Squid, more: &str| {
         let program = format!("{} squid-rewrite --node {}{more}", squid.imirror(), node.address());
         let instead = [("/usr/bin/imirror squid-rewrite", &*program), ("port 3142", &format!("port {port}"))];
-        format!("{}http_access allow localhost\n", deployed("rewrite.conf", &instead))
+        format!("{}http_access allow localhost\n", deploy_file("rewrite.conf", &instead))
     };
     let (rewriting, redirecting) = (configured(&squid, ""), configured(&squid, " --redirect"));
     squid.configure(&rewriting);
@@ -273,7 +274,7 @@ fn packages_are_rewritten_to_the_node_while_it_is_up() {
     assert_eq!(squid.logged(&origin.url("/index.html"), 1)[8], "HIER_DIRECT/127.0.0.1");
 
     node.stop();
-    assert_eq!(fetched(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
+    assert_eq!(fetch_through_squid(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
     node.run();
     until_fetched(&squid, &origin, 10, |asked| asked == "HIER_DIRECT/127.0.0.2");
     node.kill();
@@ -381,27 +382,27 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     let origins = [&one, &two, &three];
     let allow = origins.map(Origin::address);
     let mut node = site_on(&addresses(1), &allow, |_| String::new()).pop().unwrap();
-    origins.iter().for_each(|origin| update(&node, origin));
+    origins.iter().for_each(|origin| fetch_metadata(&node, origin));
     let mut asking = HelperProcess::start(&node, &["squid-store-id"]);
     for origin in origins {
         node.wait_for(|| node.status()["repos"].as_array().is_some_and(|repos| repos.len() == 3));
-        while asking.respond_to(&origin.url(&pool("hello"))) == "ERR\n" {}
+        while asking.respond_to(&origin.url(&pool_path("hello"))) == "ERR\n" {}
     }
     let mut squid = Squid::new();
     let program = format!("{} squid-store-id --node {}", squid.imirror(), node.address());
-    let lines = deployed("store-id.conf", &[("/usr/bin/imirror squid-store-id", &program)]);
-    squid.configure(&format!("{STORES}{lines}http_access allow localhost\n"));
+    let lines = deploy_file("store-id.conf", &[("/usr/bin/imirror squid-store-id", &program)]);
+    squid.configure(&format!("{CACHING_CONFIG}{lines}http_access allow localhost\n"));
     squid.run();
-    assert_body(&squid.get(&one.url(&pool("hello"))), &hello);
-    assert_body(&squid.get(&two.url(&pool("hello"))), &hello);
+    assert_body(&squid.get(&one.url(&pool_path("hello"))), &hello);
+    assert_body(&squid.get(&two.url(&pool_path("hello"))), &hello);
     assert_eq!((one.sent(".deb"), two.sent(".deb")), (hello.len(), 0), "one copy for both");
-    assert!(squid.logged(&two.url(&pool("hello")), 1)[3].contains("HIT"));
-    assert_body(&squid.get(&three.url(&pool("hello"))), &foreign);
+    assert!(squid.logged(&two.url(&pool_path("hello")), 1)[3].contains("HIT"));
+    assert_body(&squid.get(&three.url(&pool_path("hello"))), &foreign);
 
     node.kill();
-    assert_body(&squid.get(&one.url(&pool("other"))), &other);
-    assert_body(&squid.get(&two.url(&pool("other"))), &other);
-    assert_body(&squid.get(&three.url(&pool("hello"))), &foreign);
+    assert_body(&squid.get(&one.url(&pool_path("other"))), &other);
+    assert_body(&squid.get(&two.url(&pool_path("other"))), &other);
+    assert_body(&squid.get(&three.url(&pool_path("hello"))), &foreign);
     assert_eq!(two.sent("other_1_amd64.deb"), other.len(), "each under its own URL");
 }
 
@@ -418,7 +419,7 @@ impl Drop for WatchProcess {
 #[test]
 fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     let origin = Origin::start();
-    let mut site = site(2, &origin);
+    let mut site = start_site(2, &origin);
     let mut squid = Squid::new();
     let file = squid.dir().join("imirror.conf");
     let include = file.display().to_string();
@@ -436,14 +437,14 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     // The first reload fails, because Squid is not running yet.
     squid.wait_for("a complaint", || std::fs::read_to_string(&log).unwrap().contains("failed"));
     squid.run();
-    let asked: BTreeSet<String> = (0..16).map(|i| fetched(&squid, &origin, i)).collect();
+    let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(asked.len(), 2);
     squid.wait_for("Squid is told again", || squid.file("cache.log").contains("Reconfiguring Squid Cache"));
 
     site[1].stop();
     squid.wait_for("one node", || peers() == 1);
     squid.wait_for("Squid has read it", || squid.file("cache.log").matches("Reconfiguring Squid Cache").count() >= 2);
-    let asked: BTreeSet<String> = (20..36).map(|i| fetched(&squid, &origin, i)).collect();
+    let asked: BTreeSet<String> = (20..36).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(asked, BTreeSet::from(["CARP/127.0.0.2".to_owned()]));
 
     // When the queried node dies, the file keeps its last content and Squid still finds a route.
@@ -452,7 +453,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     squid.wait_for("a complaint", || std::fs::read_to_string(&log).unwrap().contains("was left unchanged"));
     assert!(watching.0.try_wait().unwrap().is_none());
     assert_eq!(std::fs::read_to_string(&file).unwrap(), before);
-    assert_eq!(fetched(&squid, &origin, 40), "HIER_DIRECT/127.0.0.1");
+    assert_eq!(fetch_through_squid(&squid, &origin, 40), "HIER_DIRECT/127.0.0.1");
     site[0].run();
     site[1].run();
     squid.wait_for("both again", || peers() == 2);
@@ -466,9 +467,9 @@ fn squid_accepts_all_shipped_configuration_files() {
     {
         let squid = Squid::new();
         let lines = match name {
-            "rewrite.conf" => deployed(name, &[("/usr/bin/imirror", "/bin/true")]),
-            "store-id.conf" => deployed(name, &[("/usr/bin/imirror", "/bin/true")]),
-            _ => deployed(name, &[]),
+            "rewrite.conf" => deploy_file(name, &[("/usr/bin/imirror", "/bin/true")]),
+            "store-id.conf" => deploy_file(name, &[("/usr/bin/imirror", "/bin/true")]),
+            _ => deploy_file(name, &[]),
         };
         squid.configure(&lines);
         let parsed = squid.command(&["-k", "parse"]).stderr(Stdio::piped()).output().unwrap();

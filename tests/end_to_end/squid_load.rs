@@ -8,12 +8,12 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::squid::Squid;
 
 use crate::site::site_on;
-use crate::squid::{addresses, deployed, snippet};
+use crate::squid::{addresses, deploy_file, snippet};
 
-const PACKAGES: u64 = 20;
-const BYTES: usize = 2_000_000;
+const PACKAGE_COUNT: u64 = 20;
+const PACKAGE_BYTES: usize = 2_000_000;
 /// The number of clients. Each downloads all packages sequentially.
-const CLIENTS: usize = 8;
+const CLIENT_COUNT: usize = 8;
 
 struct Measurements {
     cpu_seconds: f64,
@@ -39,7 +39,7 @@ fn download(squid: &mut Connection, origin: &Origin, number: u64) {
         response = imirror_tests::http::request(&node, "GET", path, &node, &[]);
     }
     let Response { status, body, .. } = response;
-    assert_eq!((status, body == content(number, BYTES)), (200, true), "{url}");
+    assert_eq!((status, body == content(number, PACKAGE_BYTES)), (200, true), "{url}");
 }
 
 fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
@@ -50,14 +50,14 @@ fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
     squid.run();
     let idle = squid.cpu_seconds();
     std::thread::scope(|scope| {
-        for _ in 0..CLIENTS {
+        for _ in 0..CLIENT_COUNT {
             scope.spawn(|| {
                 let mut connection = Connection::open(squid.address());
-                (0..PACKAGES).for_each(|number| download(&mut connection, origin, number));
+                (0..PACKAGE_COUNT).for_each(|number| download(&mut connection, origin, number));
             });
         }
     });
-    let wanted = CLIENTS * usize::try_from(PACKAGES).unwrap();
+    let wanted = CLIENT_COUNT * usize::try_from(PACKAGE_COUNT).unwrap();
     // Skip the log line of the readiness check.
     let log = || -> Vec<String> {
         squid.file("access.log").lines().filter(|line| line.contains(" GET ")).map(ToOwned::to_owned).collect()
@@ -69,18 +69,18 @@ fn measure(lines: &str, origin: &Origin, squid: &mut Squid) -> Measurements {
         sent: log.iter().map(|line| line.split_whitespace().nth(4).unwrap().parse::<u64>().unwrap()).sum(),
         requests: log.len(),
         uplink: origin.sent(".deb") - before,
-        stored: stored(&squid.dir().join("cache")),
+        stored: stored_bytes(&squid.dir().join("cache")),
     };
     squid.stop();
     figures
 }
 
 /// Returns the total size of the files in `dir`.
-fn stored(dir: &std::path::Path) -> u64 {
+fn stored_bytes(dir: &std::path::Path) -> u64 {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     files
         .map(|file| match file.path() {
-            path if path.is_dir() => stored(&path),
+            path if path.is_dir() => stored_bytes(&path),
             path => path.metadata().map_or(0, |file| if path.ends_with("swap.state") { 0 } else { file.len() }),
         })
         .sum()
@@ -93,8 +93,8 @@ fn nodes(origin: &Origin) -> Vec<Node> {
 #[test]
 fn node_reduces_the_load_on_squid() {
     let origin = Origin::start();
-    (0..PACKAGES).for_each(|number| origin.put(&path(number), Page::new(content(number, BYTES))));
-    let all = BYTES * usize::try_from(PACKAGES).unwrap();
+    (0..PACKAGE_COUNT).for_each(|number| origin.put(&path(number), Page::new(content(number, PACKAGE_BYTES))));
+    let all = PACKAGE_BYTES * usize::try_from(PACKAGE_COUNT).unwrap();
     let tell = |name: &str, it: &Measurements| {
         eprintln!(
             "{name:28} {:6.2} CPU-s, {:6.1} MB in {} answers by Squid, {:5.1} MB stored by it, {:6.1} MB over the uplink",
@@ -118,13 +118,13 @@ fn node_reduces_the_load_on_squid() {
     let parents = measure(&snippet(&site[0], &[]), &origin, &mut squid);
     tell("nodes as parents", &parents);
     assert_eq!((parents.uplink, parents.stored), (all, 0));
-    assert!(parents.sent > (all * CLIENTS) as u64);
+    assert!(parents.sent > (all * CLIENT_COUNT) as u64);
     drop(site);
 
     let site = nodes(&origin);
     let mut squid = Squid::new();
     let program = format!("{} squid-rewrite --node {} --all --redirect", squid.imirror(), site[0].address());
-    let lines = deployed("rewrite.conf", &[("/usr/bin/imirror squid-rewrite", &program)]);
+    let lines = deploy_file("rewrite.conf", &[("/usr/bin/imirror squid-rewrite", &program)]);
     let redirected = measure(&lines, &origin, &mut squid);
     tell("redirected to the nodes", &redirected);
     assert_eq!(redirected.stored, 0);

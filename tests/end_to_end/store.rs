@@ -5,7 +5,7 @@ use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, flip_byte};
 use imirror_tests::origin::{Origin, Page};
 
-fn pair() -> (Origin, Node) {
+fn start_origin_and_node() -> (Origin, Node) {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     (origin, node)
@@ -13,7 +13,7 @@ fn pair() -> (Origin, Node) {
 
 #[test]
 fn damage_under_a_stopped_or_running_node_is_healed() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     let (small, large) = (content(1, 20_000), content(2, 2_000_000));
     let paths = ["/a_1.deb", "/b_1.deb"];
     origin.put(paths[0], Page::new(small.clone()));
@@ -51,7 +51,7 @@ fn damage_under_a_stopped_or_running_node_is_healed() {
 
 #[test]
 fn lost_index_is_rebuilt_from_the_directory() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     for i in 0..20 {
         origin.put(&format!("/p{i}_1.deb"), Page::new(content(i, 10_000)));
         assert_eq!(node.get(&origin.url(&format!("/p{i}_1.deb"))).status, 200);
@@ -79,7 +79,7 @@ fn lost_index_is_rebuilt_from_the_directory() {
 
 #[test]
 fn fifty_kills_at_random_points_leave_nothing_corrupt() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     let bodies: Vec<Vec<u8>> = (0..10).map(|i| content(100 + i, 200_000 + 300_000 * i as usize)).collect();
     for (i, body) in bodies.iter().enumerate() {
         origin.put(&format!("/p{i}_1.deb"), Page::new(body.clone()));
@@ -137,7 +137,7 @@ fn cache_stays_within_its_size_limit() {
 
 #[test]
 fn shared_directory_and_invalid_settings_are_refused() {
-    let (_origin, node) = pair();
+    let (_origin, node) = start_origin_and_node();
     let second = node.command(&["run"]).env("IMIRROR_LISTEN", "127.0.0.1:0").output().unwrap();
     let text = String::from_utf8(second.stderr).unwrap();
     assert!(
@@ -170,7 +170,7 @@ fn shared_directory_and_invalid_settings_are_refused() {
 
 #[test]
 fn root_is_warned_that_the_directory_belongs_to_the_service() {
-    let (_origin, mut node) = pair();
+    let (_origin, mut node) = start_origin_and_node();
     node.stop();
     std::os::unix::fs::chown(node.dir().join("cache"), Some(12345), None).unwrap();
     node.run();
@@ -180,7 +180,7 @@ fn root_is_warned_that_the_directory_belongs_to_the_service() {
 
 #[test]
 fn large_packages_in_quick_succession_keep_the_cache_within_its_size() {
-    let (origin, mut node) = pair();
+    let (origin, mut node) = start_origin_and_node();
     let config = node.dir().join("imirror.toml");
     std::fs::write(&config, std::fs::read_to_string(&config).unwrap().replace("1GiB", "30MiB")).unwrap();
     node.stop();

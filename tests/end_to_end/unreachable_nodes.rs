@@ -6,13 +6,13 @@ use imirror_tests::netns::Lan;
 use tempfile::TempDir;
 
 use crate::clients::{deb_repository, rpm_repository};
-use crate::lan_site::{origin, site};
+use crate::lan_site::{start_origin, start_site};
 use crate::setup::{APT, APT_SETTINGS, DNF};
 
 #[test]
 fn client_uses_the_second_node_when_the_first_is_down() {
     let lan = Lan::new(3);
-    let (origin, mut nodes) = (origin(&lan), site(&lan, 2));
+    let (origin, mut nodes) = (start_origin(&lan), start_site(&lan, 2));
     let trees = [TempDir::new().unwrap(), TempDir::new().unwrap()];
     deb_repository(trees[0].path());
     rpm_repository(trees[1].path());

@@ -6,19 +6,19 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-use super::repositories::{LIST, RELEASE, pool, publish, update};
-use super::site::{alive, member, site_at};
+use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish};
+use super::site::{live_node_count, site_at, start_member};
 
 /// Starts a site of two nodes. The cache of the second is a small file system of its own.
 fn site_with_small_disk(origin: &Origin) -> (Node, Node) {
     let addresses = [free_port(), free_port()];
-    let [mut peer, small] = [0, 1].map(|place| member(place, &addresses, &[origin.address()], ""));
+    let [mut peer, small] = [0, 1].map(|place| start_member(place, &addresses, &[origin.address()], ""));
     let namespace = Namespace::new();
     namespace.mount_memory(&small.dir().join("cache"), "size=32m");
     let mut small = small.inside(namespace);
     peer.run();
     small.run();
-    [&peer, &small].into_iter().for_each(|node| node.wait_for(|| alive(node) == 2));
+    [&peer, &small].into_iter().for_each(|node| node.wait_for(|| live_node_count(node) == 2));
     (peer, small)
 }
 
@@ -72,13 +72,13 @@ fn package_damaged_in_transit_is_not_served_after_the_mirror_recovers() {
     let (origin, body) = (Origin::start(), content(1, 300_000));
     publish(&origin, 1, &[("hello", &body)]);
     let node = Node::start(&[origin.address()], "");
-    update(&node, &origin);
-    let (url, intact) = (origin.url(&pool("hello")), origin.page(&pool("hello")));
-    origin.put(&pool("hello"), Page { body: with_flipped_bit(&body).into(), ..intact.clone() });
+    fetch_metadata(&node, &origin);
+    let (url, intact) = (origin.url(&pool_path("hello")), origin.page(&pool_path("hello")));
+    origin.put(&pool_path("hello"), Page { body: with_flipped_bit(&body).into(), ..intact.clone() });
     for _ in 0..3 {
         node.get(&url);
     }
-    origin.put(&pool("hello"), intact);
+    origin.put(&pool_path("hello"), intact);
     assert_body(&node.get(&url), &body);
 }
 
@@ -89,11 +89,11 @@ fn disputed_package_is_passed_on_only_from_the_clients_mirror() {
     let node = Node::start(&[own.address(), other.address()], "");
     for (origin, body) in [(&own, rebuilt.clone()), (&other, with_flipped_bit(&listed))] {
         publish(origin, 1, &[("hello", &listed)]);
-        update(&node, origin);
-        origin.put(&pool("hello"), Page::new(body));
+        fetch_metadata(&node, origin);
+        origin.put(&pool_path("hello"), Page::new(body));
     }
-    let responses: Vec<_> = (0..4).map(|_| node.get(&own.url(&pool("hello")))).collect();
-    assert!(!other.requests(&pool("hello")).is_empty(), "the node looks for the listed package at both mirrors");
+    let responses: Vec<_> = (0..4).map(|_| node.get(&own.url(&pool_path("hello")))).collect();
+    assert!(!other.requests(&pool_path("hello")).is_empty(), "the node looks for the listed package at both mirrors");
     let mut delivered = responses.iter().filter(|response| response.status == 200 && response.complete).peekable();
     assert!(delivered.peek().is_some(), "the client gets what its mirror serves");
     delivered.for_each(|response| assert_body(response, &rebuilt));
@@ -103,15 +103,15 @@ fn disputed_package_is_passed_on_only_from_the_clients_mirror() {
 fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
     let (origin, old) = (Origin::start(), content(1, 100_000));
     let node = Node::start(&[origin.address()], "");
-    let url = origin.url(&pool("hello"));
+    let url = origin.url(&pool_path("hello"));
     publish(&origin, 1, &[("hello", &old)]);
-    update(&node, &origin);
+    fetch_metadata(&node, &origin);
     assert_body(&node.get(&url), &old);
     publish(&origin, 2, &[("hello", &content(2, 100_000))]);
-    update(&node, &origin);
-    origin.put(&pool("hello"), Page::new(content(3, 100_000)));
+    fetch_metadata(&node, &origin);
+    origin.put(&pool_path("hello"), Page::new(content(3, 100_000)));
     assert!(!node.get(&url).complete);
-    origin.put(&pool("hello"), Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(503)));
+    origin.put(&pool_path("hello"), Page::new(Vec::new()).with_misbehaviour(Misbehaviour::Status(503)));
     assert_eq!(node.get(&url).status, 503);
 }
 
@@ -119,13 +119,13 @@ fn older_build_is_not_served_stale_to_a_client_whose_index_lists_another() {
 fn full_disk_serves_new_metadata_and_the_rebuilt_package_that_it_lists() {
     let (origin, old, new) = (Origin::start(), content(1, 300_000), content(2, 300_000));
     let (peer, full) = site_with_small_disk(&origin);
-    let url = origin.url(&pool("hello"));
+    let url = origin.url(&pool_path("hello"));
     publish(&origin, 1, &[("hello", &old)]);
-    [&peer, &full].into_iter().for_each(|node| update(node, &origin));
+    [&peer, &full].into_iter().for_each(|node| fetch_metadata(node, &origin));
     assert_body(&peer.get(&url), &old);
     fill_disk(&full);
     publish(&origin, 2, &[("hello", &new)]);
-    for path in [RELEASE, LIST] {
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
         assert_body(&full.get(&origin.url(path)), &origin.page(path).body);
     }
     assert_body(&full.get(&url), &new);
@@ -136,15 +136,15 @@ fn full_disk_resumes_an_interrupted_package_and_rejects_a_damaged_one() {
     let (origin, body) = (Origin::start(), content(1, 3_000_000));
     let (_peer, full) = site_with_small_disk(&origin);
     publish(&origin, 1, &[("cut", &body), ("damaged", &content(2, 3_000_000))]);
-    update(&full, &origin);
+    fetch_metadata(&full, &origin);
     fill_disk(&full);
     origin.put(
-        &pool("cut"),
+        &pool_path("cut"),
         Page::new(body.clone()).without_validators().with_misbehaviour(Misbehaviour::CutAt(1_000_000, 1)),
     );
-    assert_body(&full.get(&origin.url(&pool("cut"))), &body);
-    origin.put(&pool("damaged"), Page::new(with_flipped_bit(&content(2, 3_000_000))));
-    let damaged = full.get(&origin.url(&pool("damaged")));
+    assert_body(&full.get(&origin.url(&pool_path("cut"))), &body);
+    origin.put(&pool_path("damaged"), Page::new(with_flipped_bit(&content(2, 3_000_000))));
+    let damaged = full.get(&origin.url(&pool_path("damaged")));
     assert!(!damaged.complete && damaged.body.len() < 3_000_000, "{}", damaged.body.len());
 }
 
@@ -153,11 +153,11 @@ fn full_disk_drops_old_checksums_when_the_stored_metadata_is_gone() {
     let origin = Origin::start();
     let (_peer, full) = site_with_small_disk(&origin);
     publish(&origin, 1, &[("hello", &content(1, 1000))]);
-    update(&full, &origin);
-    assert!(full.command(&["purge", &origin.url(RELEASE)]).output().unwrap().status.success());
+    fetch_metadata(&full, &origin);
+    assert!(full.command(&["purge", &origin.url(RELEASE_PATH)]).output().unwrap().status.success());
     fill_disk(&full);
     publish(&origin, 2, &[("hello", &content(1, 1000)), ("other", &content(2, 1000))]);
-    for path in [RELEASE, LIST] {
+    for path in [RELEASE_PATH, PACKAGES_PATH] {
         assert_body(&full.get(&origin.url(path)), &origin.page(path).body);
     }
 }

@@ -15,28 +15,28 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::squid::Squid;
 use imirror_tests::tls::Authority;
 
-use crate::clients::{dnf_has, dnf_install, find, rpm_repository, run};
+use crate::clients::{dnf_has, dnf_install, find_files, rpm_repository, run_command};
 
-const DEB: &str = "/pool/a_1.0_amd64.deb";
+const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 const ADDRESS: &str = "127.0.0.1";
-const YEARS: (i32, i32) = (2000, 2100);
+const VALID_YEARS: (i32, i32) = (2000, 2100);
 
 /// Writes the certificates of `authorities` to a temporary CA bundle.
-fn bundle(authorities: &[&Authority]) -> tempfile::NamedTempFile {
+fn ca_bundle(authorities: &[&Authority]) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), authorities.iter().map(|authority| authority.pem()).collect::<String>()).unwrap();
     file
 }
 
 /// Starts a node that trusts only the certificates in `file`.
-fn trusting(file: &std::path::Path, allow: &[&str], more: &str) -> Node {
+fn node_trusting(file: &std::path::Path, allow: &[&str], more: &str) -> Node {
     let mut node = Node::new(free_port(), allow, more).with_variable("SSL_CERT_FILE", file.to_str().unwrap());
     node.run();
     node
 }
 
 /// Asserts that the response has the error `status` and returns its body.
-fn failure(response: Response, status: u16) -> String {
+fn assert_failure(response: Response, status: u16) -> String {
     let text = String::from_utf8(response.body).unwrap();
     assert_eq!(response.status, status, "{text}");
     assert!(response.complete);
@@ -46,12 +46,12 @@ fn failure(response: Response, status: u16) -> String {
 #[test]
 fn https_upstream_is_reachable_through_every_url_form() {
     let authority = Authority::default();
-    let origin = Origin::start_tls(authority.server(ADDRESS, YEARS));
-    let file = bundle(&[&Authority::default(), &authority]);
-    let node = trusting(file.path(), &[origin.address()], "");
+    let origin = Origin::start_tls(authority.server(ADDRESS, VALID_YEARS));
+    let file = ca_bundle(&[&Authority::default(), &authority]);
+    let node = node_trusting(file.path(), &[origin.address()], "");
     let body = content(1, 3_000_000);
-    origin.put(DEB, Page::new(body.clone()));
-    let place = format!("{}{DEB}", origin.address());
+    origin.put(DEB_PATH, Page::new(body.clone()));
+    let place = format!("{}{DEB_PATH}", origin.address());
     for (target, host) in [
         (format!("/HTTPS///{place}"), node.address()),
         (format!("http://HTTPS///{place}"), "HTTPS".into()),
@@ -61,7 +61,7 @@ fn https_upstream_is_reachable_through_every_url_form() {
         assert_eq!(response.status, 200, "{target}: {}", String::from_utf8_lossy(&response.body));
         assert!(response.body == body, "{target}");
     }
-    assert_eq!(origin.sent(DEB), body.len(), "three ways, one download");
+    assert_eq!(origin.sent(DEB_PATH), body.len(), "three ways, one download");
     let plain = node.get(&format!("http://{place}"));
     assert_ne!(plain.status, 200, "what was asked for over https is not handed out as plain http");
 }
@@ -69,35 +69,35 @@ fn https_upstream_is_reachable_through_every_url_form() {
 #[test]
 fn a_certificate_with_anything_wrong_is_refused_with_advice_and_nothing_is_stored() {
     let trusted = Authority::default();
-    let file = bundle(&[&trusted]);
+    let file = ca_bundle(&[&trusted]);
     let failures = [
         (trusted.server(ADDRESS, (2000, 2001)), "certificate expired", "must renew the certificate"),
-        (trusted.server("other.example.org", YEARS), "other.example.org", "use a host name that"),
-        (Authority::default().server(ADDRESS, YEARS), "UnknownIssuer", "SSL_CERT_FILE"),
+        (trusted.server("other.example.org", VALID_YEARS), "other.example.org", "use a host name that"),
+        (Authority::default().server(ADDRESS, VALID_YEARS), "UnknownIssuer", "SSL_CERT_FILE"),
     ];
     for (identity, what, advice) in failures {
         let origin = Origin::start_tls(identity);
-        origin.put(DEB, Page::new(content(1, 10_000)));
-        let node = trusting(file.path(), &[origin.address()], "");
-        let path = format!("/HTTPS///{}{DEB}", origin.address());
+        origin.put(DEB_PATH, Page::new(content(1, 10_000)));
+        let node = node_trusting(file.path(), &[origin.address()], "");
+        let path = format!("/HTTPS///{}{DEB_PATH}", origin.address());
         // The second request gets the remembered failure, with the same explanation.
         for _ in 0..2 {
-            let text = failure(request(&node.address(), "GET", &path, &node.address(), &[]), 502);
+            let text = assert_failure(request(&node.address(), "GET", &path, &node.address(), &[]), 502);
             assert!(text.contains(origin.address()) && text.contains(what) && text.contains(advice), "{text}");
         }
-        assert!(origin.requests(DEB).is_empty() && node.objects().is_empty());
+        assert!(origin.requests(DEB_PATH).is_empty() && node.objects().is_empty());
     }
 }
 
 #[test]
 fn certificate_authority_added_later_is_trusted_without_a_restart() {
     let authority = Authority::default();
-    let file = bundle(&[&Authority::default()]);
-    let origin = Origin::start_tls(authority.server(ADDRESS, YEARS));
-    let node = trusting(file.path(), &[origin.address()], "");
-    origin.put(DEB, Page::new(content(1, 10_000)));
-    let url = origin.url(DEB);
-    failure(node.get(&url), 502);
+    let file = ca_bundle(&[&Authority::default()]);
+    let origin = Origin::start_tls(authority.server(ADDRESS, VALID_YEARS));
+    let node = node_trusting(file.path(), &[origin.address()], "");
+    origin.put(DEB_PATH, Page::new(content(1, 10_000)));
+    let url = origin.url(DEB_PATH);
+    assert_failure(node.get(&url), 502);
     std::fs::write(file.path(), authority.pem()).unwrap();
     assert_eq!(node.get(&url).body, content(1, 10_000));
 }
@@ -107,15 +107,15 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("bundle.pem");
     let authority = Authority::default();
-    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, YEARS)));
-    let node = trusting(&missing, &[plain.address(), secure.address()], "");
+    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)));
+    let node = node_trusting(&missing, &[plain.address(), secure.address()], "");
     let body = content(1, 10_000);
-    plain.put(DEB, Page::new(body.clone()));
-    secure.put(DEB, Page::new(body.clone()));
-    assert_eq!(node.get(&plain.url(DEB)).body, body);
+    plain.put(DEB_PATH, Page::new(body.clone()));
+    secure.put(DEB_PATH, Page::new(body.clone()));
+    assert_eq!(node.get(&plain.url(DEB_PATH)).body, body);
     // The node starts serving before it has loaded the certificates, so wait for the warning.
     node.wait_for_log("no trusted CA certificates");
-    let output = [node.log(), failure(node.get(&secure.url(DEB)), 502)];
+    let output = [node.log(), assert_failure(node.get(&secure.url(DEB_PATH)), 502)];
     for text in &output {
         assert!(text.contains("no trusted CA certificates") && text.contains("SSL_CERT_FILE"), "{text}");
     }
@@ -125,21 +125,21 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     let finding = text.split_once("FAIL  CA certificates").expect(&text).1;
     assert!(finding.contains("Install the ca-certificates package"), "{text}");
     std::fs::write(&missing, authority.pem()).unwrap();
-    assert_eq!(node.get(&secure.url(DEB)).body, body, "mended without a restart");
+    assert_eq!(node.get(&secure.url(DEB_PATH)).body, body, "mended without a restart");
 }
 
 #[test]
 fn redirect_target_is_cached_under_the_requested_url() {
     let authority = Authority::default();
-    let (first, second) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, YEARS)));
-    let file = bundle(&[&authority]);
-    let node = trusting(file.path(), &[first.address(), second.address()], "");
+    let (first, second) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)));
+    let file = ca_bundle(&[&authority]);
+    let node = node_trusting(file.path(), &[first.address(), second.address()], "");
     let body = content(1, 100_000);
     second.put("/there/a_1.0_amd64.deb", Page::new(body.clone()));
     let target = second.url("/there/a_1.0_amd64.deb");
-    first.put(DEB, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(target.clone())));
+    first.put(DEB_PATH, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(target.clone())));
     for _ in 0..2 {
-        let response = node.get(&first.url(DEB));
+        let response = node.get(&first.url(DEB_PATH));
         assert!(response.status == 200 && response.header("location").is_none() && response.body == body);
     }
     let asked = second.requests("/there/a_1.0_amd64.deb");
@@ -150,7 +150,7 @@ fn redirect_target_is_cached_under_the_requested_url() {
         let found: serde_json::Value = serde_json::from_slice(&looked_up.stdout).unwrap();
         !found["stored"].is_null()
     };
-    assert!(stored(&first.url(DEB)) && !stored(&target));
+    assert!(stored(&first.url(DEB_PATH)) && !stored(&target));
     assert_eq!(node.get(&target).body, body);
 }
 
@@ -158,11 +158,11 @@ fn redirect_target_is_cached_under_the_requested_url() {
 fn redirect_to_a_forbidden_address_is_passed_to_the_client() {
     let (open, inner) = (Origin::start(), Origin::start());
     let node = Node::start(&[open.address()], "");
-    inner.put(DEB, Page::new(content(1, 1000)));
-    open.put(DEB, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(inner.url(DEB))));
-    let response = node.get(&open.url(DEB));
-    assert_eq!((response.status, response.header("location")), (302, Some(inner.url(DEB).as_str())));
-    assert!(inner.requests(DEB).is_empty() && node.objects().is_empty());
+    inner.put(DEB_PATH, Page::new(content(1, 1000)));
+    open.put(DEB_PATH, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(inner.url(DEB_PATH))));
+    let response = node.get(&open.url(DEB_PATH));
+    assert_eq!((response.status, response.header("location")), (302, Some(inner.url(DEB_PATH).as_str())));
+    assert!(inner.requests(DEB_PATH).is_empty() && node.objects().is_empty());
 }
 
 /// Starts a DNS server on loopback that resolves every name to 127.0.0.1, or never responds if `responses` is false.
@@ -203,11 +203,11 @@ fn unresponsive_first_name_server_only_causes_a_delay() {
         let origin = Origin::start();
         let mut node = Node::new(free_port(), &[origin.address()], "").inside(mounts);
         node.run();
-        origin.put(DEB, Page::new(content(1, 10_000)));
+        origin.put(DEB_PATH, Page::new(content(1, 10_000)));
         let port = origin.address().rsplit_once(':').unwrap().1;
         // Each name needs its own DNS lookup.
         for name in ["one", "two"] {
-            let response = node.get(&format!("http://{name}.example.org:{port}{DEB}"));
+            let response = node.get(&format!("http://{name}.example.org:{port}{DEB_PATH}"));
             assert_eq!(response.status, 200, "{}", String::from_utf8_lossy(&response.body));
         }
         assert!(silent.load(Ordering::SeqCst) >= 2 && good.load(Ordering::SeqCst) >= 2);
@@ -220,23 +220,24 @@ fn unresponsive_first_name_server_only_causes_a_delay() {
 #[test]
 fn node_authenticates_to_a_parent_squid() {
     let authority = Authority::default();
-    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, YEARS)));
-    let file = bundle(&[&authority]);
+    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)));
+    let file = ca_bundle(&[&authority]);
     let mut squid = Squid::start("lab", "s@cret");
     let allow = [plain.address(), secure.address()];
-    let mut node = trusting(file.path(), &allow, &format!("proxy = \"http://lab:s%40cret@{}\"\n", squid.address()));
+    let mut node =
+        node_trusting(file.path(), &allow, &format!("proxy = \"http://lab:s%40cret@{}\"\n", squid.address()));
     let body = content(1, 3_000_000);
     for origin in [&plain, &secure] {
-        origin.put(DEB, Page::new(body.clone()));
+        origin.put(DEB_PATH, Page::new(body.clone()));
         for _ in 0..2 {
-            assert!(node.get(&origin.url(DEB)).body == body, "{}", origin.url(DEB));
+            assert!(node.get(&origin.url(DEB_PATH)).body == body, "{}", origin.url(DEB_PATH));
         }
-        assert_eq!(origin.sent(DEB), body.len());
+        assert_eq!(origin.sent(DEB_PATH), body.len());
     }
-    assert!(plain.requests(DEB)[0].headers["via"].contains("squid"), "{:?}", plain.requests(DEB)[0]);
-    assert!(!plain.requests(DEB)[0].headers.contains_key("proxy-authorization"));
-    assert!(!secure.requests(DEB)[0].headers["via"].contains("squid"), "nobody but the two ends reads https");
-    squid.wait_for_log(&format!("GET {} lab", plain.url(DEB)));
+    assert!(plain.requests(DEB_PATH)[0].headers["via"].contains("squid"), "{:?}", plain.requests(DEB_PATH)[0]);
+    assert!(!plain.requests(DEB_PATH)[0].headers.contains_key("proxy-authorization"));
+    assert!(!secure.requests(DEB_PATH)[0].headers["via"].contains("squid"), "nobody but the two ends reads https");
+    squid.wait_for_log(&format!("GET {} lab", plain.url(DEB_PATH)));
     // Stopping the node closes the tunnel, which makes Squid log it.
     node.stop();
     squid.wait_for_log(&format!("CONNECT {} lab", secure.address()));
@@ -245,9 +246,9 @@ fn node_authenticates_to_a_parent_squid() {
 
     squid.stop();
     // Cached files are still served. Other requests fail with a message that says who has to fix the problem.
-    assert!(node.get(&plain.url(DEB)).body == body);
+    assert!(node.get(&plain.url(DEB_PATH)).body == body);
     for url in [plain.url("/b_1_all.deb"), secure.url("/b_1_all.deb")] {
-        let text = failure(node.get(&url), 502);
+        let text = assert_failure(node.get(&url), 502);
         assert!(text.contains(&format!("the parent proxy {}", squid.address())), "{text}");
         assert!(text.contains("refused") && text.contains("[upstream] proxy"), "{text}");
     }
@@ -257,26 +258,26 @@ fn node_authenticates_to_a_parent_squid() {
 #[test]
 fn squid_refuses_a_wrong_password_and_so_does_the_node() {
     let authority = Authority::default();
-    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, YEARS)));
-    let file = bundle(&[&authority]);
+    let (plain, secure) = (Origin::start(), Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)));
+    let file = ca_bundle(&[&authority]);
     let squid = Squid::start("lab", "secret");
     let allow = [plain.address(), secure.address()];
     for (who, wants) in [("lab:wrong@", "rejected the user name and password"), ("", "USER:PASSWORD")] {
-        let node = trusting(file.path(), &allow, &format!("proxy = \"http://{who}{}\"\n", squid.address()));
+        let node = node_trusting(file.path(), &allow, &format!("proxy = \"http://{who}{}\"\n", squid.address()));
         for origin in [&plain, &secure] {
-            let text = failure(node.get(&origin.url(DEB)), 502);
+            let text = assert_failure(node.get(&origin.url(DEB_PATH)), 502);
             assert!(text.contains(&format!("the parent proxy {}", squid.address())), "{text}");
             assert!(text.contains(wants) && text.contains("407"), "{text}");
         }
         assert!(node.objects().is_empty() && !node.log().contains("wrong"));
     }
-    assert!(plain.requests(DEB).is_empty() && secure.requests(DEB).is_empty());
+    assert!(plain.requests(DEB_PATH).is_empty() && secure.requests(DEB_PATH).is_empty());
 }
 
 #[test]
 fn unreachable_parent_proxy_is_reported() {
     let node = Node::start(&[], &format!("proxy = \"http://{}\"\n", free_port()));
-    let text = failure(node.get("http://repo.example.org/a_1_all.deb"), 502);
+    let text = assert_failure(node.get("http://repo.example.org/a_1_all.deb"), 502);
     assert!(text.contains("the parent proxy") && text.contains("refused"), "{text}");
 }
 
@@ -286,9 +287,9 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     let mut squid = Squid::start("lab", "secret");
     let node = Node::start(&[origin.address()], &format!("proxy = \"http://lab:secret@{}\"\n", squid.address()));
     let body = content(1, 3_000_000);
-    origin.put(DEB, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+    origin.put(DEB_PATH, Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let mut client = Connection::open(&node.address());
-    client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(DEB), origin.address()));
+    client.send(&format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(DEB_PATH), origin.address()));
     let (status, _) = client.read_head().unwrap();
     let mut got = client.read(900_000);
     assert_eq!((status, got.len()), (200, 900_000));
@@ -297,7 +298,7 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     squid.run();
     got.extend(client.read(body.len() - got.len()));
     assert!(got == body, "{} bytes", got.len());
-    let asked = origin.requests(DEB);
+    let asked = origin.requests(DEB_PATH);
     let range = &asked.last().unwrap().headers["range"];
     let from: usize = range.trim_start_matches("bytes=").trim_end_matches('-').parse().unwrap();
     assert!(asked.len() == 2 && from >= 900_000, "taken up where it was: {range}");
@@ -306,12 +307,12 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
 #[test]
 fn clients_tunnels_go_through_squid_with_the_nodes_password() {
     let authority = Authority::default();
-    let secure = Origin::start_tls(authority.server(ADDRESS, YEARS));
+    let secure = Origin::start_tls(authority.server(ADDRESS, VALID_YEARS));
     let squid = Squid::start("lab", "secret");
     let port = secure.address().rsplit_once(':').unwrap().1;
     let more = format!("proxy = \"http://lab:secret@{}\"\n[clients]\nconnect_ports = [{port}]\n", squid.address());
     let node = Node::start(&[secure.address()], &more);
-    secure.put(DEB, Page::new(content(1, 100_000)));
+    secure.put(DEB_PATH, Page::new(content(1, 100_000)));
     let mut client = Connection::open(&node.address());
     client.send(&format!("CONNECT {0} HTTP/1.1\r\nHost: {0}\r\n\r\n", secure.address()));
     assert_eq!(client.read_head().unwrap().0, 200);
@@ -322,32 +323,32 @@ fn clients_tunnels_go_through_squid_with_the_nodes_password() {
 #[test]
 fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     let authority = Authority::default();
-    let (secure, plain) = (Origin::start_tls(authority.server(ADDRESS, YEARS)), Origin::start());
+    let (secure, plain) = (Origin::start_tls(authority.server(ADDRESS, VALID_YEARS)), Origin::start());
     let tree = tempfile::tempdir().unwrap();
     let package = std::fs::read(rpm_repository(tree.path())).unwrap();
     for origin in [&secure, &plain] {
         origin.put_tree(&tree.path().join("repo"));
     }
-    let name = find(&tree.path().join("repo"), ".rpm").pop().unwrap();
+    let name = find_files(&tree.path().join("repo"), ".rpm").pop().unwrap();
     let path = format!("/{}", name.strip_prefix(tree.path().join("repo")).unwrap().display());
     secure.put(&path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(plain.url(&path))));
-    let file = bundle(&[&authority]);
-    let node = trusting(file.path(), &[secure.address(), plain.address()], "");
+    let file = ca_bundle(&[&authority]);
+    let node = node_trusting(file.path(), &[secure.address(), plain.address()], "");
     // No digest is known for this file yet.
     let response = request(&node.address(), "GET", &format!("/HTTPS///{}{path}", secure.address()), "any", &[]);
     assert_eq!((response.status, response.header("location")), (302, Some(plain.url(&path).as_str())));
     let base = format!("baseurl=http://{}/HTTPS///{}", node.address(), secure.address());
     for _ in 0..2 {
         let dir = tempfile::tempdir().unwrap();
-        run(&mut dnf_install(&base, dir.path()));
+        run_command(&mut dnf_install(&base, dir.path()));
         assert!(dnf_has(dir.path()) == package);
     }
     assert_eq!(plain.sent(".rpm"), package.len(), "the second client gets it from the node");
 }
 
 /// Starts a relay to `server` with a round-trip time of 800 ms.
-fn by_satellite(server: &str) -> String {
-    fn carry(mut from: TcpStream, mut to: TcpStream) {
+fn high_latency_relay(server: &str) -> String {
+    fn relay_with_delay(mut from: TcpStream, mut to: TcpStream) {
         let mut packet = [0; 64 * 1024];
         while let Ok(length @ 1..) = from.read(&mut packet) {
             std::thread::sleep(Duration::from_millis(400));
@@ -363,8 +364,8 @@ fn by_satellite(server: &str) -> String {
         for near in listener.incoming().flatten() {
             let far = TcpStream::connect(&server).unwrap();
             let (from_near, from_far) = (near.try_clone().unwrap(), far.try_clone().unwrap());
-            std::thread::spawn(move || carry(from_near, far));
-            std::thread::spawn(move || carry(from_far, near));
+            std::thread::spawn(move || relay_with_delay(from_near, far));
+            std::thread::spawn(move || relay_with_delay(from_far, near));
         }
     });
     address
@@ -372,18 +373,18 @@ fn by_satellite(server: &str) -> String {
 
 #[test]
 fn an_index_is_updated_by_https_over_a_slow_link() {
-    const INDEX: &str = "/debian/dists/stable/InRelease";
+    const INDEX_PATH: &str = "/debian/dists/stable/InRelease";
     let authority = Authority::default();
-    let origin = Origin::start_tls(authority.server(ADDRESS, YEARS));
-    let (link, file) = (by_satellite(origin.address()), bundle(&[&authority]));
-    let mut node = trusting(file.path(), &[&link], "");
-    let get = |node: &Node| node.get(&format!("https://{link}{INDEX}"));
-    origin.put(INDEX, Page::new(b"Suite: stable\nDate: Tue, 01 Dec 2026 10:00:00 UTC\n".to_vec()));
+    let origin = Origin::start_tls(authority.server(ADDRESS, VALID_YEARS));
+    let (link, file) = (high_latency_relay(origin.address()), ca_bundle(&[&authority]));
+    let mut node = node_trusting(file.path(), &[&link], "");
+    let get = |node: &Node| node.get(&format!("https://{link}{INDEX_PATH}"));
+    origin.put(INDEX_PATH, Page::new(b"Suite: stable\nDate: Tue, 01 Dec 2026 10:00:00 UTC\n".to_vec()));
     assert_eq!(get(&node).status, 200);
     // Restart the node so that it has no open upstream connection.
     node.stop();
     node.run();
     let newer = b"Suite: stable\nDate: Wed, 02 Dec 2026 10:00:00 UTC\n";
-    origin.put(INDEX, Page::new(newer.to_vec()));
+    origin.put(INDEX_PATH, Page::new(newer.to_vec()));
     node.wait_for(|| get(&node).body == newer);
 }

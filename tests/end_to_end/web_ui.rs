@@ -6,10 +6,10 @@ use imirror_tests::http::Connection;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-use super::site::{open, site};
+use super::site::{open, start_site};
 
 /// A script that finds text with a contrast ratio below 4.5:1 (WCAG 2.2, criterion 1.4.3).
-const FAINT: &str = "(() => {
+const LOW_CONTRAST_SCRIPT: &str = "(() => {
   const parse = (colour) => colour.match(/[\\d.]+/g).map(Number);
   const light = (colour) => {
     const [r, g, b] = parse(colour).map((c) => c / 255).map((c) => (c <= 0.04045 ? c / 12.92 : ((c + 0.055) / 1.055) ** 2.4));
@@ -27,7 +27,7 @@ const FAINT: &str = "(() => {
 })()";
 
 /// A script that finds missing names and roles, which screen reader and keyboard users need.
-const MISSING: &str = "(() => {
+const MISSING_LABELS_SCRIPT: &str = "(() => {
   const lacks = [];
   const need = (right, what) => right || lacks.push(what);
   need(document.documentElement.lang === 'en', 'language');
@@ -46,7 +46,7 @@ const MISSING: &str = "(() => {
 })()";
 
 /// Starts a node that has cached content, a stalled download and an error.
-fn busy() -> (Origin, Node, Connection) {
+fn start_busy_node() -> (Origin, Node, Connection) {
     let origin = Origin::start();
     let node =
         Node::start(&[origin.address()], &format!("[repos.fedora]\nupstreams = [\"{}\"]\n", origin.url("/pub/fedora")));
@@ -68,7 +68,7 @@ fn busy() -> (Origin, Node, Connection) {
 #[test]
 fn any_node_shows_the_activity_of_its_peers() {
     let origin = Origin::start();
-    let site = site(2, &origin);
+    let site = start_site(2, &origin);
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 3_000_000)));
     for _ in 0..4 {
         assert_eq!(site[1].get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 3_000_000);
@@ -108,7 +108,7 @@ fn any_node_shows_the_activity_of_its_peers() {
     browser.open(&format!("http://{}/-/", site[0].address()));
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
     assert!(browser.text("#downloads").contains("linux-image-6.12_amd64.deb"));
-    browser.size(1200, 900);
+    browser.set_window_size(1200, 900);
     browser.screenshot("site-light-wide");
     origin.release();
     assert_eq!(download.read(4_500_000).len(), 4_500_000);
@@ -118,7 +118,7 @@ fn any_node_shows_the_activity_of_its_peers() {
 
 #[test]
 fn web_ui_updates_live_and_contacts_only_its_node() {
-    let (origin, mut node, mut download) = busy();
+    let (origin, mut node, mut download) = start_busy_node();
     let mut browser = Browser::start();
     let url = format!("http://{}/-/", node.address());
     browser.open(&url);
@@ -132,13 +132,13 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     for scheme in ["light", "dark"] {
         for (width, height, form) in [(1200, 900, "wide"), (390, 844, "phone")] {
             browser.set_colour_scheme(scheme);
-            browser.size(width, height);
+            browser.set_window_size(width, height);
             // A phone zooms out if content is wider than the screen, and zooms back in one frame after the plot has
             // shrunk.
             browser.wait_for(&format!("innerWidth === {width}"));
             assert_eq!(browser.eval("document.documentElement.scrollWidth"), width);
-            assert_eq!(browser.eval(FAINT), serde_json::json!([]), "{scheme} {form}");
-            assert_eq!(browser.eval(MISSING), serde_json::json!([]));
+            assert_eq!(browser.eval(LOW_CONTRAST_SCRIPT), serde_json::json!([]), "{scheme} {form}");
+            assert_eq!(browser.eval(MISSING_LABELS_SCRIPT), serde_json::json!([]));
             browser.screenshot(&format!("overview-{scheme}-{form}"));
         }
     }
@@ -178,9 +178,9 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
 
 #[test]
 fn tables_are_rendered_without_javascript() {
-    let (_origin, node, _download) = busy();
+    let (_origin, node, _download) = start_busy_node();
     let mut browser = Browser::start();
-    browser.scripts(false);
+    browser.enable_scripts(false);
     browser.open(&format!("http://{}/-/", node.address()));
     for (part, text) in [
         ("#downloads", "linux-image-6.12_amd64.deb"),
@@ -199,7 +199,7 @@ fn tables_are_rendered_without_javascript() {
 #[test]
 fn any_node_shows_the_whole_site() {
     let origin = Origin::start();
-    let nodes = site(3, &origin);
+    let nodes = start_site(3, &origin);
     for (i, node) in nodes.iter().enumerate() {
         for package in 0..=i {
             let path = format!("/pool/package-{i}{package}_1_amd64.deb");
@@ -228,17 +228,17 @@ fn any_node_shows_the_whole_site() {
 
 #[test]
 fn setup_page_uses_the_requested_address() {
-    let (_origin, node, _download) = busy();
+    let (_origin, node, _download) = start_busy_node();
     let mut browser = Browser::start();
     let address = node.address().replace("127.0.0.1", "localhost");
     browser.open(&format!("http://{address}/-/clients"));
     for scheme in ["light", "dark"] {
         for (width, form) in [(1200, "wide"), (390, "phone")] {
             browser.set_colour_scheme(scheme);
-            browser.size(width, 900);
+            browser.set_window_size(width, 900);
             assert_eq!(browser.eval("document.documentElement.scrollWidth"), width);
-            assert_eq!(browser.eval(FAINT), serde_json::json!([]), "{scheme} {form}");
-            assert_eq!(browser.eval(MISSING), serde_json::json!([]));
+            assert_eq!(browser.eval(LOW_CONTRAST_SCRIPT), serde_json::json!([]), "{scheme} {form}");
+            assert_eq!(browser.eval(MISSING_LABELS_SCRIPT), serde_json::json!([]));
             browser.screenshot(&format!("clients-{scheme}-{form}"));
         }
     }
@@ -327,13 +327,13 @@ fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
 }
 
 /// Takes screenshots at desktop and phone sizes, and checks for horizontal overflow and low contrast.
-fn look(browser: &mut Browser, name: &str) {
+fn check_appearance(browser: &mut Browser, name: &str) {
     for (width, height) in [(1280, 900), (390, 844)] {
-        browser.size(width, height);
+        browser.set_window_size(width, height);
         browser.wait_for(&format!("innerWidth === {width}"));
         assert_eq!(browser.eval("document.documentElement.scrollWidth"), width);
-        assert_eq!(browser.eval(FAINT), serde_json::json!([]));
-        assert_eq!(browser.eval(MISSING), serde_json::json!([]));
+        assert_eq!(browser.eval(LOW_CONTRAST_SCRIPT), serde_json::json!([]));
+        assert_eq!(browser.eval(MISSING_LABELS_SCRIPT), serde_json::json!([]));
         browser.screenshot(&format!("{name}-{width}"));
     }
 }
@@ -344,13 +344,13 @@ fn empty_web_ui_shows_the_setup_command() {
     let mut browser = Browser::start();
     browser.open(&format!("http://{}/-/", node.address()));
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
-    look(&mut browser, "empty");
+    check_appearance(&mut browser, "empty");
     // The button must not cover the command on a narrow screen either.
-    const OVERLAP: &str = "(() => {
+    const OVERLAP_SCRIPT: &str = "(() => {
       const [a, b] = ['pre', 'button'].map((part) => document.querySelector('#start ' + part).getBoundingClientRect());
       return a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
     })()";
-    assert_eq!(browser.eval(OVERLAP), false);
+    assert_eq!(browser.eval(OVERLAP_SCRIPT), false);
     browser.eval(
         "document.addEventListener('copy', () => { window.copied = getSelection().toString(); });
          document.querySelector('#start button').click()",
@@ -389,7 +389,7 @@ fn month_of_an_earlier_version() -> Vec<u8> {
 
 #[test]
 fn a_month_of_traffic_is_shown_from_its_beginning() {
-    let (origin, mut node, _download) = busy();
+    let (origin, mut node, _download) = start_busy_node();
     node.stop();
     std::fs::remove_file(node.dir().join("state/traffic")).unwrap();
     std::fs::write(node.dir().join("state/history"), month_of_an_earlier_version()).unwrap();
@@ -408,7 +408,7 @@ fn a_month_of_traffic_is_shown_from_its_beginning() {
     browser.wait_for(
         "document.querySelector('[data-span=month]').ariaPressed === 'true' && document.querySelector('#plot canvas')",
     );
-    look(&mut browser, "month");
+    check_appearance(&mut browser, "month");
     // The table shows five rows until it is expanded, and it stays expanded across updates.
     let rows = "[...document.querySelectorAll('#popular tbody tr')].filter((row) => row.offsetHeight > 0).length";
     browser.wait_for(&format!("{rows} === 5"));
@@ -427,37 +427,37 @@ fn a_month_of_traffic_is_shown_from_its_beginning() {
         output.contains("from upstream") && output.contains("from this node") && !output.contains("for 127.0.0.1"),
         "{output}"
     );
-    look(&mut browser, "why");
+    check_appearance(&mut browser, "why");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }
 
-fn saved(node: &Node) -> u64 {
+fn saved_bytes(node: &Node) -> u64 {
     node.status()["site"]["history"]["total"]["bytes_saved"].as_u64().unwrap()
 }
 
 #[test]
 fn savings_of_a_departed_node_are_still_counted() {
     let origin = Origin::start();
-    let mut nodes = site(2, &origin);
+    let mut nodes = start_site(2, &origin);
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 1_000_000)));
     let install = |node: &Node| assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 1_000_000);
     (0..4).for_each(|_| install(&nodes[1]));
     // A node sends its counts to its peers before it stops, even if nobody has viewed them.
     nodes[1].stop();
-    assert_eq!(saved(&nodes[0]), 3_000_000);
+    assert_eq!(saved_bytes(&nodes[0]), 3_000_000);
     nodes[1].run();
-    nodes.iter().for_each(|node| node.wait_for(|| super::site::alive(node) == 2));
-    assert_eq!([saved(&nodes[0]), saved(&nodes[1])], [3_000_000; 2], "nothing counts twice");
+    nodes.iter().for_each(|node| node.wait_for(|| super::site::live_node_count(node) == 2));
+    assert_eq!([saved_bytes(&nodes[0]), saved_bytes(&nodes[1])], [3_000_000; 2], "nothing counts twice");
     // Counts that have been displayed survive a crash of either node.
     (0..2).for_each(|_| install(&nodes[1]));
-    nodes[0].wait_for(|| saved(&nodes[0]) == 5_000_000);
+    nodes[0].wait_for(|| saved_bytes(&nodes[0]) == 5_000_000);
     nodes[1].kill();
     nodes[0].kill();
     nodes[0].run();
-    assert_eq!(saved(&nodes[0]), 5_000_000);
+    assert_eq!(saved_bytes(&nodes[0]), 5_000_000);
     nodes[1].run();
-    nodes.iter().for_each(|node| node.wait_for(|| super::site::alive(node) == 2));
-    assert_eq!([saved(&nodes[0]), saved(&nodes[1])], [5_000_000; 2]);
+    nodes.iter().for_each(|node| node.wait_for(|| super::site::live_node_count(node) == 2));
+    assert_eq!([saved_bytes(&nodes[0]), saved_bytes(&nodes[1])], [5_000_000; 2]);
     // Both nodes report the same object count for each node.
     let objects = |node: &Node, of: &str| {
         let status = node.status();
@@ -469,7 +469,7 @@ fn savings_of_a_departed_node_are_still_counted() {
 
 #[test]
 fn savings_survive_a_restart() {
-    let (_origin, mut node, download) = busy();
+    let (_origin, mut node, download) = start_busy_node();
     drop(download);
     node.wait_for(|| node.status()["history"]["total"]["misses"].as_u64() >= Some(1));
     node.stop();

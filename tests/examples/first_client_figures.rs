@@ -17,13 +17,13 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-const PACKAGES: usize = 300;
+const PACKAGE_COUNT: usize = 300;
 const PACKAGE_SIZE: usize = 100_000;
 const ROUND_TRIP: Duration = Duration::from_millis(150);
 
 fn main() {
     let origin = repository();
-    let mirror = distant(origin.address().parse().unwrap()).to_string();
+    let mirror = delaying_relay(origin.address().parse().unwrap()).to_string();
     let proxy = |address: &str| format!("echo 'Acquire::http::Proxy \"http://{address}\";' >/etc/apt/apt.conf.d/proxy");
     let mut direct = None;
     let mut measure = |path: &str, setup: &str| {
@@ -33,7 +33,9 @@ fn main() {
         let ratio = seconds / *direct.get_or_insert(seconds);
         println!("{path:<26} {seconds:5.1} s, {ratio:.2} of direct, {megabytes:.0} MB from the mirror");
     };
-    println!("apt-get update and {PACKAGES} packages of {PACKAGE_SIZE} bytes, with a round trip of {ROUND_TRIP:?}");
+    println!(
+        "apt-get update and {PACKAGE_COUNT} packages of {PACKAGE_SIZE} bytes, with a round trip of {ROUND_TRIP:?}"
+    );
     measure("direct", "");
     let node = Node::start(&[&mirror], "");
     measure(
@@ -53,7 +55,7 @@ fn repository() -> Origin {
     rustix::net::sockopt::set_tcp_nodelay(&listener, true).unwrap();
     let origin = Origin::start_on(listener);
     let mut index = String::new();
-    for number in 1..=PACKAGES {
+    for number in 1..=PACKAGE_COUNT {
         let (path, body) = (format!("pool/package{number}_1_all.deb"), content(number as u64, PACKAGE_SIZE));
         index.push_str(&format!(
             "Package: package{number}\nVersion: 1\nArchitecture: all\nFilename: {path}\nSize: {PACKAGE_SIZE}\nSHA256: {}\n\n",
@@ -78,12 +80,12 @@ fn clear_sign(text: &str) -> Vec<u8> {
     std::fs::write(home.path().join("Release"), text).unwrap();
     let script = "trap 'gpgconf --kill gpg-agent' EXIT
         gpg --batch --passphrase '' --quick-generate-key mirror@example.org ed25519 sign; gpg --batch --clearsign Release";
-    run(Command::new("sh").args(["-ec", script]).env("GNUPGHOME", home.path()).current_dir(home.path()));
+    run_command(Command::new("sh").args(["-ec", script]).env("GNUPGHOME", home.path()).current_dir(home.path()));
     std::fs::read(home.path().join("Release.asc")).unwrap()
 }
 
 /// Returns an address that relays to `server` with the delay of a distant link. The link's bandwidth is not limited.
-fn distant(server: SocketAddr) -> SocketAddr {
+fn delaying_relay(server: SocketAddr) -> SocketAddr {
     let listener = low_port_listener();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -132,7 +134,7 @@ fn time_apt(mirror: &str, setup: &str) -> Duration {
         mount --rbind /dev root/dev; mount -t proc proc root/proc";
     namespace.shell(mount, directory.path());
     let shell = |script: &str| {
-        run(namespace.command("chroot").arg(directory.path().join("root")).args(["sh", "-ec", script]));
+        run_command(namespace.command("chroot").arg(directory.path().join("root")).args(["sh", "-ec", script]));
     };
     shell(&format!(
         "rm -rf /etc/apt/* /var/lib/apt/lists/* /var/cache/apt/*; mkdir /etc/apt/apt.conf.d; : >/var/lib/dpkg/status
@@ -140,11 +142,11 @@ fn time_apt(mirror: &str, setup: &str) -> Duration {
          {setup}"
     ));
     let start = Instant::now();
-    shell(&format!("apt-get -q update; apt-get -qy --download-only install $(seq -f package%g {PACKAGES})"));
+    shell(&format!("apt-get -q update; apt-get -qy --download-only install $(seq -f package%g {PACKAGE_COUNT})"));
     start.elapsed()
 }
 
-fn run(command: &mut Command) {
+fn run_command(command: &mut Command) {
     let output = command.env_remove("http_proxy").env_remove("no_proxy").output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }

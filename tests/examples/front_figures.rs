@@ -46,7 +46,7 @@ fn main() {
     let mut options = std::env::args().skip(1).map(|word| word.parse::<usize>().expect("a number"));
     let requests = options.next().unwrap_or(2000).max(10);
     let tunnels = options.next().unwrap_or(5000);
-    let (plain, introduced) = (central(false), central(true));
+    let (plain, introduced) = (start_central_proxy(false), start_central_proxy(true));
     let listen = free_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{introduced}\"\n");
     let node = Node::start(&[], &section);
@@ -57,18 +57,20 @@ fn main() {
     for (name, address, process) in ways {
         println!("{name}");
         let mut connection = open(address);
-        say("page, on one connection", requests, || ask(&mut connection, GET, PAGE));
-        say("page, on a new connection", requests, || ask(&mut open(address), GET, PAGE));
-        say("tunnel, until it is open", requests, || ask(&mut open(address), CONNECT, CONNECTED));
+        print_measurement("page, on one connection", requests, || send_request(&mut connection, GET, PAGE));
+        print_measurement("page, on a new connection", requests, || send_request(&mut open(address), GET, PAGE));
+        print_measurement("tunnel, until it is open", requests, || {
+            send_request(&mut open(address), CONNECT, CONNECTED)
+        });
         let mut tunnel = open(address);
-        ask(&mut tunnel, CONNECT, CONNECTED);
-        say("there and back in a tunnel", requests, || ask(&mut tunnel, "x", "x"));
+        send_request(&mut tunnel, CONNECT, CONNECTED);
+        print_measurement("there and back in a tunnel", requests, || send_request(&mut tunnel, "x", "x"));
         let Some(process) = process else { continue };
         let before = memory(process);
         let open: Vec<TcpStream> = (0..tunnels)
             .map(|_| {
                 let mut tunnel = open(address);
-                ask(&mut tunnel, CONNECT, CONNECTED);
+                send_request(&mut tunnel, CONNECT, CONNECTED);
                 tunnel
             })
             .collect();
@@ -84,7 +86,7 @@ fn main() {
 
 /// Starts a proxy with canned responses. With `is_introduced`, it expects each connection to start with a PROXY
 /// protocol header.
-fn central(is_introduced: bool) -> SocketAddr {
+fn start_central_proxy(is_introduced: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     std::thread::spawn(move || {
@@ -159,7 +161,7 @@ fn open(address: SocketAddr) -> TcpStream {
 }
 
 /// Sends `request` and reads until the response ends with the same bytes as `response`.
-fn ask(stream: &mut TcpStream, request: &str, response: &str) {
+fn send_request(stream: &mut TcpStream, request: &str, response: &str) {
     stream.write_all(request.as_bytes()).unwrap();
     let end = &response.as_bytes()[response.len().saturating_sub(5)..];
     let (mut read, mut buffer) = (Vec::new(), [0; 1024]);
@@ -170,7 +172,7 @@ fn ask(stream: &mut TcpStream, request: &str, response: &str) {
     }
 }
 
-fn say(what: &str, times: usize, mut ask: impl FnMut()) {
+fn print_measurement(what: &str, times: usize, mut ask: impl FnMut()) {
     let mut took: Vec<Duration> = (0..times)
         .map(|_| {
             let began = Instant::now();

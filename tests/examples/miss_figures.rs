@@ -23,14 +23,14 @@ use rustix::net::{RecvFlags, recv};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 
-const SIZE: usize = 256 << 20;
-const PIECE: usize = 1 << 20;
+const FILE_BYTES: usize = 256 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 fn main() {
     let rounds = std::env::args().nth(1).map_or(15, |word| word.parse::<usize>().expect("a number")).max(1);
     let dir = tempfile::tempdir().unwrap();
-    let piece = content(1, PIECE);
-    write(&dir.path().join("package"), &piece, SIZE);
+    let piece = content(1, CHUNK_BYTES);
+    write(&dir.path().join("package"), &piece, FILE_BYTES);
     let origin = Nginx::start("", &format!("root {}; rewrite ^ /package break;", dir.path().display()));
     let upstream = origin.address;
     let nginx = Nginx::start(
@@ -44,40 +44,40 @@ fn main() {
     let spare = dir.path().join("spare");
     let use_memory = || {
         for _ in 0..2 {
-            write(&spare, &piece, 4 * SIZE);
+            write(&spare, &piece, 4 * FILE_BYTES);
             std::fs::remove_file(&spare).unwrap();
         }
     };
     for round in 0..rounds {
         let path = format!("/{round}/hello-1-1.x86_64.rpm");
         let url = format!("http://{upstream}{path}");
-        ours.push(cost(node.pid(), || {
+        ours.push(cpu_time_of(node.pid(), || {
             use_memory();
             fetch(node.address().parse().unwrap(), &url);
         }));
         assert!(node.command(&["purge", &url]).output().unwrap().status.success());
-        theirs.push(cost(nginx.process.id(), || {
+        theirs.push(cpu_time_of(nginx.process.id(), || {
             use_memory();
             fetch(nginx.address, &path);
         }));
-        nginx.forget();
+        nginx.clear_cache();
         let before = clock_gettime(ClockId::ThreadCPUTime);
         let mut hasher = blake3::Hasher::new();
-        for _ in 0..SIZE / PIECE {
+        for _ in 0..FILE_BYTES / CHUNK_BYTES {
             hasher.update(&piece);
         }
         std::hint::black_box(hasher.finalize());
         let taken = clock_gettime(ClockId::ThreadCPUTime) - before;
         hashing.push(Duration::try_from(taken).unwrap());
     }
-    println!("{rounds} misses of {} MiB each; processor time for each GB", SIZE >> 20);
-    say("imirror", ours);
-    say("nginx", theirs);
-    say("BLAKE3 alone", hashing);
+    println!("{rounds} misses of {} MiB each; processor time for each GB", FILE_BYTES >> 20);
+    print_measurement("imirror", ours);
+    print_measurement("nginx", theirs);
+    print_measurement("BLAKE3 alone", hashing);
 }
 
 /// Returns the CPU time that a process spends on `work`, including any after the client has its response.
-fn cost(pid: u32, work: impl FnOnce()) -> Duration {
+fn cpu_time_of(pid: u32, work: impl FnOnce()) -> Duration {
     let rest = || {
         let mut last = cpu_time(pid);
         loop {
@@ -98,24 +98,24 @@ fn cost(pid: u32, work: impl FnOnce()) -> Duration {
 fn fetch(address: SocketAddr, target: &str) {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
-    let (mut buffer, mut got) = (vec![0; PIECE], 0);
+    let (mut buffer, mut got) = (vec![0; CHUNK_BYTES], 0);
     loop {
         match recv(&stream, buffer.as_mut_slice(), RecvFlags::TRUNC).unwrap() {
             (_, 0) => break,
             (_, more) => got += more,
         }
     }
-    assert!(got > SIZE, "{got} bytes came");
+    assert!(got > FILE_BYTES, "{got} bytes came");
 }
 
 fn write(path: &Path, piece: &[u8], size: usize) {
     let mut file = File::create(path).unwrap();
-    (0..size / PIECE).for_each(|_| file.write_all(piece).unwrap());
+    (0..size / CHUNK_BYTES).for_each(|_| file.write_all(piece).unwrap());
 }
 
-fn say(who: &str, mut costs: Vec<Duration>) {
+fn print_measurement(who: &str, mut costs: Vec<Duration>) {
     costs.sort_unstable();
-    let at = |place: usize| costs[place].as_secs_f64() / (SIZE as f64 / 1e9);
+    let at = |place: usize| costs[place].as_secs_f64() / (FILE_BYTES as f64 / 1e9);
     println!("{who:<13} {:.2} s (median), {:.2} to {:.2}", at(costs.len() / 2), at(0), at(costs.len() - 1));
 }
 
@@ -155,7 +155,7 @@ impl Nginx {
     }
 
     /// Empties nginx's cache.
-    fn forget(&self) {
+    fn clear_cache(&self) {
         for file in std::fs::read_dir(self.dir.path().join("cache")).unwrap() {
             std::fs::remove_file(file.unwrap().path()).unwrap();
         }

@@ -18,7 +18,7 @@ use imirror_tests::origin::{Origin, Page};
 const TOKEN: &str = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72";
 const SIZE: usize = 100_000;
 /// Time for inventories to propagate and for committed objects to reach the disk.
-const SETTLING: Duration = Duration::from_secs(2);
+const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Timeout for all nodes to discover each other.
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -45,14 +45,14 @@ fn main() {
             std::thread::sleep(Duration::from_millis(100));
         }
     }
-    std::thread::sleep(SETTLING);
+    std::thread::sleep(SETTLE_TIME);
     println!("{nodes} nodes, {objects} objects of {SIZE} bytes, one client");
     let most = site.iter().map(|node| node.memory("VmRSS")).max().unwrap_or(0);
     let alone = lone.memory("VmRSS");
     println!("resident memory: {most} MiB, the greatest of all, {alone} MiB of one that is alone");
 
     let stored = paths("stored");
-    let mut holder = Client::of(&site[0], &origin);
+    let mut holder = Client::connect(&site[0], &origin);
     for path in &stored {
         holder.first_byte(path);
     }
@@ -60,23 +60,23 @@ fn main() {
         let status = site[1].status();
         status["site"]["nodes"].as_array().unwrap().iter().any(|node| node["objects"] == objects as u64)
     });
-    std::thread::sleep(SETTLING);
-    let mut client = Client::of(&site[1], &origin);
+    std::thread::sleep(SETTLE_TIME);
+    let mut client = Client::connect(&site[1], &origin);
     let mut peer: Vec<Duration> = stored.iter().map(|path| client.first_byte(path)).collect();
-    std::thread::sleep(SETTLING);
+    std::thread::sleep(SETTLE_TIME);
     let mut own: Vec<Duration> = stored.iter().map(|path| client.first_byte(path)).collect();
     let by_peers = site[1].status()["traffic"]["peer_hits"].as_u64().unwrap();
-    say("hit here, first byte", &mut own);
-    say(&format!("hit at a peer, first byte ({by_peers} were that)"), &mut peer);
+    print_measurement("hit here, first byte", &mut own);
+    print_measurement(&format!("hit at a peer, first byte ({by_peers} were that)"), &mut peer);
 
-    let (mut lone, mut member) = (Client::of(&lone, &origin), Client::of(&site[1], &origin));
+    let (mut lone, mut member) = (Client::connect(&lone, &origin), Client::connect(&site[1], &origin));
     let (mut alone, mut among) = (Vec::new(), Vec::new());
     for (one, other) in paths("alone").iter().zip(paths("among")) {
         alone.push(lone.first_byte(one));
         among.push(member.first_byte(&other));
     }
-    say("miss at a node that is alone, first byte", &mut alone);
-    say("miss that no peer can answer, first byte", &mut among);
+    print_measurement("miss at a node that is alone, first byte", &mut alone);
+    print_measurement("miss that no peer can answer, first byte", &mut among);
 }
 
 fn start(origin: &Origin, address: SocketAddr, seeds: &str) -> Node {
@@ -96,7 +96,7 @@ struct Client<'a> {
 }
 
 impl<'a> Client<'a> {
-    fn of(node: &Node, origin: &'a Origin) -> Self {
+    fn connect(node: &Node, origin: &'a Origin) -> Self {
         Self { connection: Connection::open(&node.address()), origin }
     }
 
@@ -113,7 +113,7 @@ impl<'a> Client<'a> {
     }
 }
 
-fn say(what: &str, times: &mut [Duration]) {
+fn print_measurement(what: &str, times: &mut [Duration]) {
     times.sort_unstable();
     let at = |percent: usize| times[(times.len() - 1) * percent / 100].as_secs_f64() * 1000.0;
     println!("{what:<55} {:>7.3} ms (p10) {:>7.3} (p50) {:>7.3} (p90) {:>7.3} (p99)", at(10), at(50), at(90), at(99));

@@ -44,14 +44,14 @@ fn main() {
     let packages = publish(&origin, "new", list * MIB);
     let size = packages.iter().map(|package| package.size).sum::<usize>() as f64;
     let site: Vec<Node> = (0..nodes).map(|place| start(&lan, place)).collect();
-    site.iter().for_each(|node| node.wait_for(|| alive(node) == nodes));
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == nodes));
     let before: Vec<u64> = (0..nodes).map(|place| lan.sent_by(place)).collect();
     let gateways = (0..nodes * clients).map(|client| site[client % nodes].address());
     let times = fetch(clients_host, &origin, &packages, gateways);
     let sent: Vec<f64> = (0..nodes).map(|place| (lan.sent_by(place) - before[place]) as f64).collect();
     let (line, uplink) = ((line * MIB) as f64, (uplink * MIB) as f64);
     let share = (nodes - 1) as f64 / nodes as f64;
-    say("the site", &times, (size / uplink).max((clients as f64 + share) * size / line));
+    print_measurement("the site", &times, (size / uplink).max((clients as f64 + share) * size / line));
     let (most, mean) = (sent.iter().copied().fold(0.0, f64::max), sent.iter().sum::<f64>() / nodes as f64);
     println!("  busiest node / mean      {:>6.2}", most / mean);
     let copies = packages.iter().map(|package| origin.sent(&package.path)).sum::<usize>() as f64 / size;
@@ -66,9 +66,9 @@ fn main() {
     let packages = publish(&origin, "one", list * MIB);
     let node = start(&lan, 0);
     let times = fetch(clients_host, &origin, &packages, (0..all).map(|_| node.address()));
-    say("one node", &times, (size / uplink).max(all as f64 * size / line));
+    print_measurement("one node", &times, (size / uplink).max(all as f64 * size / line));
     let times = fetch(clients_host, &origin, &packages, (0..all).map(|_| origin.address().to_owned()));
-    say("no node", &times, all as f64 * size / uplink);
+    print_measurement("no node", &times, all as f64 * size / uplink);
 }
 
 /// Publishes new packages of mixed sizes that total at least `bytes`.
@@ -128,13 +128,13 @@ fn start(lan: &Lan, place: usize) -> Node {
     node
 }
 
-fn alive(node: &Node) -> usize {
+fn live_node_count(node: &Node) -> usize {
     let response = node.request("GET", "/-/api/status", &node.address(), &[]);
     let status: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
     status["site"]["nodes"].as_array().unwrap().iter().filter(|node| node["state"] == "alive").count()
 }
 
-fn say(who: &str, times: &[Duration], need: f64) {
+fn print_measurement(who: &str, times: &[Duration], need: f64) {
     let (median, last) = (times[times.len() / 2].as_secs_f64(), times[times.len() - 1].as_secs_f64());
     println!("{who}: the wires need {need:.1} s");
     println!("  last client              {last:>6.1} s, {:.2} times that", last / need);

@@ -35,15 +35,15 @@ fn main() {
 
     let began = Instant::now();
     let mut site: Vec<Node> = (0..nodes).map(|place| start(&lan, place)).collect();
-    say("all have started", seconds(began), "s");
-    wait(&site, |status| alive(status) == nodes);
-    say("membership complete, after the first start", seconds(began), "s");
+    print_measurement("all have started", seconds(began), "s");
+    wait(&site, |status| live_node_count(status) == nodes);
+    print_measurement("membership complete, after the first start", seconds(began), "s");
 
-    spread_of_news(&origin, &site);
-    one_for_all(&origin, &site);
+    measure_inventory_propagation(&origin, &site);
+    measure_shared_download(&origin, &site);
     std::thread::sleep(settling);
-    idling(&lan, &site, idle, alone);
-    death_of_a_source(&lan, &origin, &mut site);
+    measure_idle_cost(&lan, &site, idle, alone);
+    measure_source_failure(&lan, &origin, &mut site);
 }
 
 fn start(lan: &Lan, place: usize) -> Node {
@@ -57,21 +57,21 @@ fn start(lan: &Lan, place: usize) -> Node {
 fn memory_alone(lan: &Lan) -> u64 {
     let node = start(lan, 0);
     std::thread::sleep(Duration::from_secs(2));
-    resident(&node)
+    resident_memory(&node)
 }
 
 /// Caches an object on one node and measures how long it takes until all others know of it.
-fn spread_of_news(origin: &Origin, site: &[Node]) {
+fn measure_inventory_propagation(origin: &Origin, site: &[Node]) {
     let path = "/Packages/known-1-1.x86_64.rpm";
     origin.put(path, Page::new(content(1, 20_000)));
     site[0].get(&origin.url(path));
     let began = Instant::now();
     wait(&site[1..], |status| nodes_of(status).any(|node| node["name"] == "n0" && node["objects"] == 1));
-    say("a stored object known to all", seconds(began), "s (as far as one process can ask them all)");
+    print_measurement("a stored object known to all", seconds(began), "s (as far as one process can ask them all)");
 }
 
 /// Requests the same uncached package from all nodes at once.
-fn one_for_all(origin: &Origin, site: &[Node]) {
+fn measure_shared_download(origin: &Origin, site: &[Node]) {
     let (path, body) = ("/Packages/new-1-1.x86_64.rpm", content(2, 5 * MB));
     origin.put(path, Page::new(body.clone()));
     let url = origin.url(path);
@@ -82,16 +82,16 @@ fn one_for_all(origin: &Origin, site: &[Node]) {
         }
     });
     let what = format!("upstream requests for {} nodes x {CLIENTS} clients", some.len());
-    say(
+    print_measurement(
         &what,
         origin.requests(path).len() as f64,
         &format!("({:.3} copies)", origin.sent(path) as f64 / body.len() as f64),
     );
 }
 
-fn idling(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
+fn measure_idle_cost(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
     let sums = || {
-        let wire = (0..site.len()).map(|place| lan.counted(place)).fold((0, 0), |(a, b), (c, d)| (a + c, b + d));
+        let wire = (0..site.len()).map(|place| lan.link_counters(place)).fold((0, 0), |(a, b), (c, d)| (a + c, b + d));
         (wire, site.iter().map(|node| cpu_time(node.pid())).sum::<Duration>())
     };
     let ((bytes, packets), busy) = sums();
@@ -99,11 +99,11 @@ fn idling(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
     std::thread::sleep(idle);
     let ((bytes_then, packets_then), busy_then) = sums();
     let each = |count: u64| count as f64 / site.len() as f64 / seconds(began);
-    say("idle, bytes sent by each node, with all heads", each(bytes_then - bytes), "B/s");
-    say("idle, packets sent by each node", each(packets_then - packets), "/s");
-    say("idle, time of one core for each node", each((busy_then - busy).as_millis() as u64), "ms/s");
-    let most = site.iter().map(resident).max().unwrap_or(0);
-    say(
+    print_measurement("idle, bytes sent by each node, with all heads", each(bytes_then - bytes), "B/s");
+    print_measurement("idle, packets sent by each node", each(packets_then - packets), "/s");
+    print_measurement("idle, time of one core for each node", each((busy_then - busy).as_millis() as u64), "ms/s");
+    let most = site.iter().map(resident_memory).max().unwrap_or(0);
+    print_measurement(
         "resident memory, the greatest of all",
         most as f64 / 1024.0,
         &format!("MiB (alone {:.1})", alone as f64 / 1024.0),
@@ -111,7 +111,7 @@ fn idling(lan: &Lan, site: &[Node], idle: Duration, alone: u64) {
 }
 
 /// Kills the node that has an object while a client of another node is downloading it.
-fn death_of_a_source(lan: &Lan, origin: &Origin, site: &mut [Node]) {
+fn measure_source_failure(lan: &Lan, origin: &Origin, site: &mut [Node]) {
     let (path, body) = ("/Packages/long-1-1.x86_64.rpm", content(3, MB));
     origin.put(path, Page::new(body).times(100));
     let url = origin.url(path);
@@ -137,12 +137,12 @@ fn death_of_a_source(lan: &Lan, origin: &Origin, site: &mut [Node]) {
             longest
         });
         wait(&site[1..], |status| nodes_of(status).all(|node| node["name"] != "n0" || node["state"] == "suspect"));
-        say("a killed node connected with nobody any more, or gone", seconds(died), "s");
+        print_measurement("a killed node connected with nobody any more, or gone", seconds(died), "s");
         wait(&site[1..], |status| nodes_of(status).all(|node| node["name"] != "n0"));
-        say("a killed node out of all lists", seconds(died), "s");
+        print_measurement("a killed node out of all lists", seconds(died), "s");
         reader.join().unwrap()
     });
-    say("longest pause of a client whose source was killed", rest.as_secs_f64(), "s");
+    print_measurement("longest pause of a client whose source was killed", rest.as_secs_f64(), "s");
 }
 
 /// Waits until the status of every node satisfies `so`.
@@ -164,12 +164,12 @@ fn nodes_of(status: &Value) -> impl Iterator<Item = &Value> {
     status["site"]["nodes"].as_array().unwrap().iter()
 }
 
-fn alive(status: &Value) -> usize {
+fn live_node_count(status: &Value) -> usize {
     nodes_of(status).filter(|node| node["state"] == "alive").count()
 }
 
 /// Returns the resident memory of a node, in KiB.
-fn resident(node: &Node) -> u64 {
+fn resident_memory(node: &Node) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse().unwrap()
@@ -179,6 +179,6 @@ fn seconds(since: Instant) -> f64 {
     since.elapsed().as_secs_f64()
 }
 
-fn say(what: &str, figure: f64, unit: &str) {
+fn print_measurement(what: &str, figure: f64, unit: &str) {
     println!("{what:<55} {figure:>10.3} {unit}");
 }

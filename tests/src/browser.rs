@@ -68,7 +68,7 @@ impl Browser {
         for domain in ["Page", "Runtime", "Log", "Network"] {
             browser.call(&format!("{domain}.enable"), json!({}));
         }
-        browser.size(1200, 900);
+        browser.set_window_size(1200, 900);
         browser
     }
 
@@ -136,7 +136,7 @@ impl Browser {
         text.as_str().unwrap().to_owned()
     }
 
-    pub fn size(&mut self, width: u32, height: u32) {
+    pub fn set_window_size(&mut self, width: u32, height: u32) {
         let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600});
         self.call("Emulation.setDeviceMetricsOverride", size);
     }
@@ -148,7 +148,7 @@ impl Browser {
     }
 
     /// Enables or disables JavaScript for pages that are opened afterwards.
-    pub fn scripts(&mut self, run: bool) {
+    pub fn enable_scripts(&mut self, run: bool) {
         self.call("Emulation.setScriptExecutionDisabled", json!({"value": !run}));
     }
 

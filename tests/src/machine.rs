@@ -20,7 +20,7 @@ use crate::netns::Host;
 /// It removes anything that could interfere with a package test: state from an earlier node, the policy against
 /// starting services, the exclusion and indexing of manual pages, and systemd timers. Because the kernel is shared,
 /// `/proc/sys` is read-only, except for two stand-in files that packages write to.
-const HOLDER: &str = r#"
+const NAMESPACE_HOLDER_SCRIPT: &str = r#"
 box=$1/box root=$1/box/root
 mkdir "$box"
 mount -t tmpfs -o mode=755 tmpfs "$box"
@@ -67,7 +67,7 @@ for _ in $(seq 100); do
 done"#;
 
 /// The container's first process. It prints its PID as seen from outside, and then starts systemd.
-const INIT: &str = r#"
+const INIT_SCRIPT: &str = r#"
 read -r number _ < /proc/self/stat
 mount -t proc proc "$1/proc"
 mount --bind "$1/proc/sys" "$1/proc/sys"
@@ -104,10 +104,10 @@ impl Machine {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("shared")).unwrap();
         let mut holder = Command::new("unshare")
-            .args(["--mount", "--propagation", "private", "sh", "-ec", HOLDER, "sh"])
+            .args(["--mount", "--propagation", "private", "sh", "-ec", NAMESPACE_HOLDER_SCRIPT, "sh"])
             .args([dir.path(), host.namespace()])
             .args([Path::new(name), root])
-            .env("INIT", INIT)
+            .env("INIT", INIT_SCRIPT)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

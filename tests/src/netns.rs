@@ -17,7 +17,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// The holder script. It mounts a private `/run/netns`, reports that it is ready, waits, and then kills the processes
 /// on all hosts.
-const HOLDER: &str = "
+const NAMESPACE_HOLDER_SCRIPT: &str = "
 mkdir -p /run/netns
 mount -t tmpfs tmpfs /run/netns
 echo .
@@ -103,7 +103,7 @@ impl Lan {
         assert!(rustix::process::getuid().is_root(), "network namespaces need root");
         assert!((1..=200).contains(&n));
         let mut holder = Command::new("unshare")
-            .args(["--net", "--mount", "--propagation", "private", "sh", "-ec", HOLDER])
+            .args(["--net", "--mount", "--propagation", "private", "sh", "-ec", NAMESPACE_HOLDER_SCRIPT])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -175,11 +175,11 @@ impl Lan {
 
     /// Returns the number of bytes that host `i` has sent, including packet headers.
     pub fn sent_by(&self, i: usize) -> u64 {
-        self.counted(i).0
+        self.link_counters(i).0
     }
 
     /// Returns the numbers of bytes and packets that host `i` has sent.
-    pub fn counted(&self, i: usize) -> (u64, u64) {
+    pub fn link_counters(&self, i: usize) -> (u64, u64) {
         let shown = self.shell("ip -json -stats link show dev \"p$1\"", &[&number(i)]);
         let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
         let received = &shown[0]["stats64"]["rx"];

@@ -289,12 +289,12 @@ impl Origin {
         page: Option<Page>,
         count: impl Fn(usize),
     ) -> bool {
-        let Some(page) = page else { return short(stream, 404, "not here\n") };
+        let Some(page) = page else { return send_short_response(stream, 404, "not here\n") };
         match &page.misbehaviour {
             Misbehaviour::NotForNodes if seen.headers.contains_key("via") => {
-                return short(stream, 403, "not for you\n");
+                return send_short_response(stream, 403, "not for you\n");
             }
-            Misbehaviour::Status(status) => return short(stream, *status, "trouble\n"),
+            Misbehaviour::Status(status) => return send_short_response(stream, *status, "trouble\n"),
             Misbehaviour::MovedTo(url) => {
                 let head = format!("HTTP/1.1 302 Found\r\nLocation: {url}\r\nContent-Length: 0\r\n\r\n");
                 return stream.write_all(head.as_bytes()).is_ok();
@@ -342,7 +342,7 @@ impl Origin {
             None => (0, total),
         };
         if start >= end && total > 0 {
-            return short(stream, 416, "");
+            return send_short_response(stream, 416, "");
         }
         let status = match range {
             Some(_) => {
@@ -419,7 +419,7 @@ fn write_chunk(stream: &mut impl Write, piece: &[u8]) -> std::io::Result<()> {
     stream.write_all(b"\r\n")
 }
 
-fn short(stream: &mut impl Write, status: u16, text: &str) -> bool {
+fn send_short_response(stream: &mut impl Write, status: u16, text: &str) -> bool {
     let response = format!("HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n\r\n{text}", text.len());
     stream.write_all(response.as_bytes()).is_ok()
 }

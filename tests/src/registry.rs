@@ -11,8 +11,8 @@ use crate::origin::{RecordedRequest, read_request};
 use crate::sha256;
 use crate::tls::Authority;
 
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-const YEARS: (i32, i32) = (2000, 2100);
+const MANIFEST_MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+const VALID_YEARS: (i32, i32) = (2000, 2100);
 
 /// A fault to inject into a response.
 #[derive(Debug, Clone)]
@@ -73,7 +73,7 @@ impl Registry {
             down: AtomicBool::new(false),
         }));
         for listener in [registry, store] {
-            let (served, identity) = (shared.clone(), authority.server(host, YEARS));
+            let (served, identity) = (shared.clone(), authority.server(host, VALID_YEARS));
             std::thread::spawn(move || {
                 for stream in listener.incoming().flatten() {
                     let session = rustls::ServerConnection::new(identity.clone()).unwrap();
@@ -109,7 +109,7 @@ impl Registry {
         let config = part("application/vnd.oci.image.config.v1+json", config.into());
         let layer = part("application/vnd.oci.image.layer.v1.tar", layer);
         let manifest = format!(
-            "{{\"schemaVersion\": 2, \"mediaType\": \"{MANIFEST}\", \"config\": {config}, \"layers\": [{layer}]}}"
+            "{{\"schemaVersion\": 2, \"mediaType\": \"{MANIFEST_MEDIA_TYPE}\", \"config\": {config}, \"layers\": [{layer}]}}"
         );
         let manifest = self.store(manifest.into());
         self.0.tags.lock().unwrap().insert(tag.into(), manifest.clone());
@@ -174,13 +174,13 @@ impl Registry {
     fn respond(&self, stream: &mut impl Write, seen: &RecordedRequest) -> Result<usize, usize> {
         let failure = self.next_misbehaviour(seen);
         if let Some(Misbehaviour::Status(status, line)) = failure {
-            return short(stream, seen, status, line, "trouble");
+            return send_short_response(stream, seen, status, line, "trouble");
         }
         if let Some(query) = seen.path.strip_prefix("/token?") {
             let scope = query.split('&').find_map(|parameter| parameter.strip_prefix("scope=")).unwrap_or_default();
             let scope = scope.replace("%2F", "/").replace("%3A", ":").replace("%2E", ".");
             let token = format!("{{\"token\": \"{scope}\", \"expires_in\": 300}}");
-            return short(stream, seen, 200, "Content-Type: application/json", &token);
+            return send_short_response(stream, seen, 200, "Content-Type: application/json", &token);
         }
         if self.0.signed.lock().unwrap().remove(&seen.path) {
             let digest = seen.path.trim_start_matches('/').split('?').next().unwrap();
@@ -188,27 +188,27 @@ impl Registry {
         }
         let challenge = format!("WWW-Authenticate: Bearer realm=\"https://{}/token\",service=\"lab\"", self.0.name);
         if seen.path == "/v2/" {
-            return short(stream, seen, 401, &challenge, "{}");
+            return send_short_response(stream, seen, 401, &challenge, "{}");
         }
         let mut parts = seen.path.strip_prefix("/v2/").unwrap_or_default().rsplitn(3, '/');
         let (Some(reference), Some(kind), Some(repository)) = (parts.next(), parts.next(), parts.next()) else {
-            return short(stream, seen, 403, "X-Error: expired", "");
+            return send_short_response(stream, seen, 403, "X-Error: expired", "");
         };
         let token = format!("Bearer repository:{repository}:pull");
         if seen.headers.get("authorization") != Some(&token) || self.0.private.lock().unwrap().contains(repository) {
-            return short(stream, seen, 401, &challenge, "{}");
+            return send_short_response(stream, seen, 401, &challenge, "{}");
         }
         if kind == "blobs" && self.0.contents.lock().unwrap().contains_key(reference) {
             let path = format!("/{reference}?signature={}", self.0.seen.lock().unwrap().len());
             let place = format!("Location: https://{}{path}", self.0.store);
             self.0.signed.lock().unwrap().insert(path);
-            return short(stream, seen, 307, &place, "");
+            return send_short_response(stream, seen, 307, &place, "");
         }
         if kind == "tags" {
             return self.list_tags(stream, seen, repository);
         }
         let tagged = self.0.tags.lock().unwrap().get(&format!("{repository}:{reference}")).cloned();
-        self.send(stream, seen, tagged.as_deref().unwrap_or(reference), MANIFEST, failure)
+        self.send(stream, seen, tagged.as_deref().unwrap_or(reference), MANIFEST_MEDIA_TYPE, failure)
     }
 
     /// Sends one page of a repository's tags, as selected by the parameters `n` and `last`.
@@ -223,7 +223,13 @@ impl Registry {
             Some(last) => format!("Link: </v2/{repository}/tags/list?n={count}&last={last}>; rel=\"next\""),
             None => "Content-Type: application/json".into(),
         };
-        short(stream, seen, 200, &line, &serde_json::json!({"name": repository, "tags": page}).to_string())
+        send_short_response(
+            stream,
+            seen,
+            200,
+            &line,
+            &serde_json::json!({"name": repository, "tags": page}).to_string(),
+        )
     }
 
     fn next_misbehaviour(&self, seen: &RecordedRequest) -> Option<Misbehaviour> {
@@ -244,7 +250,7 @@ impl Registry {
         failure: Option<Misbehaviour>,
     ) -> Result<usize, usize> {
         let Some(mut body) = self.0.contents.lock().unwrap().get(digest).cloned() else {
-            return short(stream, seen, 404, "Content-Type: application/json", "{}");
+            return send_short_response(stream, seen, 404, "Content-Type: application/json", "{}");
         };
         if let Some(Misbehaviour::Instead(other)) = &failure {
             body = Arc::new(other.clone());
@@ -276,7 +282,13 @@ fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", sha256(bytes))
 }
 
-fn short(stream: &mut impl Write, seen: &RecordedRequest, status: u16, line: &str, text: &str) -> Result<usize, usize> {
+fn send_short_response(
+    stream: &mut impl Write,
+    seen: &RecordedRequest,
+    status: u16,
+    line: &str,
+    text: &str,
+) -> Result<usize, usize> {
     let response = format!("HTTP/1.1 {status} Status\r\n{line}\r\nContent-Length: {}\r\n\r\n", text.len());
     let text = if seen.method == "HEAD" { "" } else { text };
     stream.write_all((response + text).as_bytes()).map(|()| 0).map_err(|_| 0)

@@ -13,7 +13,7 @@ use crate::http::{Connection, Response, request_over};
 use crate::node::{free_port, program};
 
 /// Debian installs Squid here, which is not in every user's `PATH`.
-const PROGRAM: &str = "/usr/sbin/squid";
+const SQUID_BINARY: &str = "/usr/sbin/squid";
 
 /// A Squid process. Dropping it kills the process and removes its directory.
 pub struct Squid {
@@ -75,7 +75,7 @@ impl Squid {
 
     /// Returns a command that runs Squid with this configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(SQUID_BINARY);
         // A unique service name keeps concurrent instances from sharing resources.
         command.args(["-n", &format!("t{}", self.address.rsplit(':').next().unwrap())]);
         command.arg("-f").arg(self.config()).args(arguments).stdout(Stdio::null()).stderr(Stdio::null());

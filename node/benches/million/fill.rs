@@ -10,30 +10,31 @@ use imirror::content::Url;
 use imirror::family::classify;
 use imirror::os::clock::Clock;
 use imirror::os::tasks;
-use imirror::store::{Head, ObjectPlan, Options, Store};
+use imirror::store::{Head, ObjectPlan, Store, StoreOptions};
 
 use super::url;
 
-const WORKERS: u64 = 32;
+const WORKER_COUNT: u64 = 32;
 
-pub(super) fn fill(dir: &Path, objects: u64) {
+pub(super) fn fill_store(dir: &Path, objects: u64) {
     std::fs::create_dir_all(dir).unwrap();
-    let store = open(dir, 1 << 40);
+    let store = open_store(dir, 1 << 40);
     store.reconcile();
     let there = store.usage().objects;
     println!("filling: {there} of {objects} objects are there");
     let begun = Instant::now();
     let runtime = runtime();
     runtime.block_on(async {
-        let workers: Vec<_> = (0..WORKERS)
+        let workers: Vec<_> = (0..WORKER_COUNT)
             .map(|worker| {
                 let store = store.clone();
                 // Restart a little before the end, because an interrupted run may have skipped some of its last
                 // objects.
-                let numbers = (there.saturating_sub(100_000)..objects).skip(worker as usize).step_by(WORKERS as usize);
-                tasks::on_own_thread("fill", async move {
+                let numbers =
+                    (there.saturating_sub(100_000)..objects).skip(worker as usize).step_by(WORKER_COUNT as usize);
+                tasks::run_on_own_thread("fill", async move {
                     for number in numbers.filter(|_| there < objects) {
-                        put(&store, number).await;
+                        put_object(&store, number).await;
                         if number % 50_000 == 0 {
                             println!("filling: at {number} after {:.0} s", begun.elapsed().as_secs_f64());
                         }
@@ -53,26 +54,26 @@ pub(super) fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap()
 }
 
-pub(super) fn open(dir: &Path, limit: u64) -> Store {
+pub(super) fn open_store(dir: &Path, limit: u64) -> Store {
     let size = CacheSize::Bytes(limit);
     let clock = Clock::system();
-    Store::open(Options { dir: dir.to_owned(), size, memory_size: 64 << 20, open_files: 1000, clock }).unwrap()
+    Store::open(StoreOptions { dir: dir.to_owned(), size, memory_size: 64 << 20, open_files: 1000, clock }).unwrap()
 }
 
-async fn put(store: &Store, number: u64) {
-    let plan = plan(number);
+async fn put_object(store: &Store, number: u64) {
+    let plan = object_plan(number);
     if store.lookup(plan.key).await.unwrap().is_some() {
         return;
     }
     let content = content(number);
-    let growing = store.begin(plan).unwrap();
-    growing.write_at(0, &content).unwrap();
-    growing.seal(content.len() as u64).unwrap();
-    growing.publish().unwrap();
+    let partial = store.begin_object(plan).unwrap();
+    partial.write_at(0, &content).unwrap();
+    partial.seal(content.len() as u64).unwrap();
+    partial.publish().unwrap();
 }
 
 /// Returns the plan for a package, with headers like those of a real mirror.
-pub(super) fn plan(number: u64) -> ObjectPlan {
+pub(super) fn object_plan(number: u64) -> ObjectPlan {
     let url = Url::parse(&url(number)).unwrap();
     let mut headers = HeaderMap::new();
     for (name, value) in [

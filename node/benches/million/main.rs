@@ -23,9 +23,9 @@ fn main() {
         return;
     };
     let objects = arguments.get(1).map_or(MILLION, |count| count.parse().expect("a number of objects"));
-    fill::fill(&dir.join("cache"), objects);
-    program::measure(&dir, objects);
-    inside::measure(&dir.join("cache"), objects);
+    fill::fill_store(&dir.join("cache"), objects);
+    program::measure_binary(&dir, objects);
+    inside::measure_store(&dir.join("cache"), objects);
     program::measure_lost_index(&dir, objects);
 }
 

@@ -11,26 +11,26 @@ use std::time::{Duration, Instant};
 use super::{fill, percentile, shuffled, url};
 
 /// The number of requests for randomly chosen objects.
-const HITS: usize = 5000;
+const HIT_COUNT: usize = 5000;
 
-pub(super) fn measure(dir: &Path, objects: u64) {
+pub(super) fn measure_binary(dir: &Path, objects: u64) {
     println!("-- an empty node");
     let empty = dir.join("empty");
     let mut node = Node::start(&empty, "cache");
     node.wait_for("200 OK", "/-/health");
-    node.tell_memory("idle");
+    node.print_memory("idle");
     node.stop();
     std::fs::remove_dir_all(empty).unwrap();
 
     println!("-- {objects} objects, stopped cleanly before");
     let mut node = Node::start(dir, "cache");
     node.first_hit();
-    node.tell_memory("idle");
+    node.print_memory("idle");
     node.measure_status();
     node.measure_hits("objects at random", objects);
-    node.tell_memory("after that");
+    node.print_memory("after that");
     node.measure_verify();
-    node.tell_memory("after everything was verified");
+    node.print_memory("after everything was verified");
     node.stop();
 
     println!("-- {objects} objects, killed before");
@@ -41,7 +41,7 @@ pub(super) fn measure(dir: &Path, objects: u64) {
     node.first_hit();
     node.measure_hits("objects at random during the scan", objects);
     node.wait_for_scan();
-    node.tell_memory("after the scan");
+    node.print_memory("after the scan");
     node.stop();
 }
 
@@ -52,13 +52,13 @@ pub(super) fn measure_lost_index(dir: &Path, objects: u64) {
     node.wait_for("200 OK", "/-/health");
     node.measure_status();
     node.wait_for_scan();
-    node.tell_memory("after the scan");
+    node.print_memory("after the scan");
     node.measure_hits("objects at random", objects);
     node.stop();
 }
 
 /// Returns the value of `name` in `/proc/PID/status`, in KiB.
-pub(super) fn memory(process: u32, name: &str) -> u64 {
+pub(super) fn process_memory(process: u32, name: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap();
     line.trim().trim_end_matches(" kB").parse().unwrap()
@@ -123,7 +123,7 @@ impl Node {
     }
 
     fn measure_hits(&self, what: &str, objects: u64) {
-        let mut took: Vec<_> = (shuffled(objects).take(HITS))
+        let mut took: Vec<_> = (shuffled(objects).take(HIT_COUNT))
             .map(|number| {
                 let begun = Instant::now();
                 let response = self.get(&url(number)).unwrap();
@@ -133,7 +133,7 @@ impl Node {
             .collect();
         let [p50, p99, most] = [50, 99, 100].map(|part| percentile(&mut took, part));
         println!(
-            "{HITS} {what}, each on its own connection: half within {p50:?}, 99 of 100 within {p99:?}, all within {most:?}"
+            "{HIT_COUNT} {what}, each on its own connection: half within {p50:?}, 99 of 100 within {p99:?}, all within {most:?}"
         );
     }
 
@@ -152,10 +152,10 @@ impl Node {
         println!("scan: {}", log.lines().find(|line| line.contains("scanned the cache directory")).unwrap());
     }
 
-    fn tell_memory(&self, when: &str) {
+    fn print_memory(&self, when: &str) {
         // Wait until the memory that is needed only during startup has been released.
         std::thread::sleep(Duration::from_secs(3));
-        let mib = |name| memory(self.process.id(), name) >> 10;
+        let mib = |name| process_memory(self.process.id(), name) >> 10;
         let [all, own, peak] = ["VmRSS", "RssAnon", "VmHWM"].map(mib);
         println!("memory {when}: {all} MiB resident, of that {own} MiB anonymous; at most {peak} MiB so far");
     }

@@ -15,7 +15,7 @@ pub(super) const SERVICE_SOCKET: &str = "/run/imirror/control.sock";
 
 /// The error when no node is listening on the control socket, or this user is not allowed to connect to it.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", self.text(Path::new(SERVICE_SOCKET).exists(), Path::new(install::UNIT).exists(), node_owner()))]
+#[error("{}", self.message(Path::new(SERVICE_SOCKET).exists(), Path::new(install::UNIT_PATH).exists(), node_owner()))]
 pub(super) struct NotRunning {
     socket: String,
     error: io::Error,
@@ -24,7 +24,7 @@ pub(super) struct NotRunning {
 impl NotRunning {
     /// Builds the error message. `user` is set if the caller is root and another user's node is running on this
     /// machine.
-    fn text(&self, service_runs: bool, has_service: bool, user: Option<String>) -> String {
+    fn message(&self, service_runs: bool, has_service: bool, user: Option<String>) -> String {
         let Self { socket, error } = self;
         if error.kind() == ErrorKind::PermissionDenied {
             return format!(
@@ -60,7 +60,7 @@ pub(super) fn node_owner() -> Option<String> {
 }
 
 /// Sends a request without a body and returns the JSON response. There is no timeout.
-pub(super) fn request(socket: &Path, method: &str, path: &str) -> anyhow::Result<Value> {
+pub(super) fn request_from_node(socket: &Path, method: &str, path: &str) -> anyhow::Result<Value> {
     request_with_timeout(socket, method, path, None)
 }
 
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn connection_error_gives_advice_for_the_situation() {
         let text = |socket: &str, kind: ErrorKind, service_runs, has_service| {
-            NotRunning { socket: socket.into(), error: kind.into() }.text(service_runs, has_service, None)
+            NotRunning { socket: socket.into(), error: kind.into() }.message(service_runs, has_service, None)
         };
         let denied = text(SERVICE_SOCKET, ErrorKind::PermissionDenied, true, true);
         assert!(denied.contains("as root") && !denied.contains("no node is running"), "{denied}");

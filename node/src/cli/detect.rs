@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::cluster::discovery;
 
 /// The timeout for each step of a health check. It is short, because apt does nothing until detection has finished.
-const TIMEOUT: Duration = Duration::from_millis(500);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long to wait for an mDNS response. A record is multicast at most once per second (RFC 6762 section 6), and apt
 /// runs the detection for each of its hosts, so the first query can go unanswered. This wait covers a second query.
@@ -18,7 +18,7 @@ const MDNS_TIMEOUT: Duration = Duration::from_millis(1500);
 ///
 /// The given `nodes` are tried first, then the local node. If `nodes` is empty and `mdns` is set, a node discovered on
 /// the network is the last resort.
-pub(super) fn proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) -> String {
+pub(super) fn detect_proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) -> String {
     let local = listen.map(|listen| match listen.ip() {
         ip if ip.is_unspecified() => SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port())).to_string(),
         _ => listen.to_string(),
@@ -26,7 +26,7 @@ pub(super) fn proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) ->
     let known = nodes.iter().chain(&local).find(|node| is_serving(node)).cloned();
     let heard_of = || {
         let serves = |address: SocketAddr| is_serving(&address.to_string());
-        if mdns && nodes.is_empty() { discovery::proxy(MDNS_TIMEOUT, serves) } else { None }
+        if mdns && nodes.is_empty() { discovery::find_proxy(MDNS_TIMEOUT, serves) } else { None }
     };
     match known.or_else(|| Some(heard_of()?.to_string())) {
         Some(node) => format!("http://{node}/\n"),
@@ -37,13 +37,13 @@ pub(super) fn proxy(nodes: &[String], listen: Option<SocketAddr>, mdns: bool) ->
 /// Returns whether a node is serving at this address. A degraded node counts as serving.
 pub(super) fn is_serving(node: &str) -> bool {
     let Ok(mut addresses) = node.to_socket_addrs() else { return false };
-    addresses.any(|address| health(address, node).is_ok_and(|response| is_health_response(&response)))
+    addresses.any(|address| request_health(address, node).is_ok_and(|response| is_health_response(&response)))
 }
 
-fn health(address: SocketAddr, node: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
+fn request_health(address: SocketAddr, node: &str) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect_timeout(&address, HEALTH_CHECK_TIMEOUT)?;
+    stream.set_read_timeout(Some(HEALTH_CHECK_TIMEOUT))?;
+    stream.set_write_timeout(Some(HEALTH_CHECK_TIMEOUT))?;
     stream.write_all(format!("GET /-/health HTTP/1.1\r\nHost: {node}\r\nConnection: close\r\n\r\n").as_bytes())?;
     let mut response = String::new();
     stream.take(4096).read_to_string(&mut response)?;
@@ -62,7 +62,7 @@ mod tests {
     use std::net::TcpListener;
 
     /// Starts a loopback server that sends `response` to the first connection.
-    fn server(response: &'static str) -> SocketAddr {
+    fn start_test_server(response: &'static str) -> SocketAddr {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
@@ -76,13 +76,13 @@ mod tests {
 
     #[test]
     fn first_responding_node_is_chosen_or_else_direct() {
-        let good = server("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n");
-        let other = server("HTTP/1.1 404 Not Found\r\n\r\n");
+        let good = start_test_server("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n");
+        let other = start_test_server("HTTP/1.1 404 Not Found\r\n\r\n");
         let closed = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
         let nodes = [closed.to_string(), other.to_string(), "no such host".into()];
-        assert_eq!(proxy(&nodes, Some(good), false), format!("http://{good}/\n"));
-        assert_eq!(proxy(&[], Some(closed), false), "DIRECT\n");
-        assert_eq!(proxy(&[], None, false), "DIRECT\n");
+        assert_eq!(detect_proxy(&nodes, Some(good), false), format!("http://{good}/\n"));
+        assert_eq!(detect_proxy(&[], Some(closed), false), "DIRECT\n");
+        assert_eq!(detect_proxy(&[], None, false), "DIRECT\n");
     }
 
     #[test]

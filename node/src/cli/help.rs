@@ -6,7 +6,7 @@ use clap::builder::StyledStr;
 use clap::{Command, Subcommand};
 
 /// The headings and their subcommands, in display order.
-const GROUPS: [(&str, &[&str]); 5] = [
+const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
     ("Everyday commands", &["status", "top", "why", "doctor", "nodes", "clients"]),
     ("Set up nodes and clients", &["run", "install", "uninstall", "site", "join", "config", "client-config", "client"]),
     ("Manage the cache", &["lookup", "purge", "verify", "prefetch", "drain"]),
@@ -15,12 +15,12 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 /// Returns the clap template for the top-level help.
-pub(super) fn template() -> StyledStr {
+pub(super) fn help_template() -> StyledStr {
     let all = super::Command::augment_subcommands(Command::new("imirror"));
     let (header, literal) = (all.get_styles().get_header(), all.get_styles().get_literal());
     let width = all.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let mut text = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
-    for (heading, names) in GROUPS {
+    for (heading, names) in SUBCOMMAND_GROUPS {
         let _ = writeln!(text, "\n{header}{heading}:{header:#}");
         for name in names {
             let summary = all.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
@@ -43,7 +43,7 @@ mod tests {
     fn every_subcommand_is_in_exactly_one_group() {
         let command = Arguments::command();
         let mut defined: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
-        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut grouped: Vec<&str> = SUBCOMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
         defined.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, defined);

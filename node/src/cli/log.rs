@@ -19,15 +19,15 @@ use tracing_subscriber::util::SubscriberInitExt;
 use super::UsageError;
 use crate::telemetry::{reasons, redaction};
 
-/// Initialises logging for this process. `filter` uses the syntax of [`Targets`], and defaults to `RUST_LOG` or else to
-/// `info`.
-pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
+/// Initialises logging for this process. `filter` uses the syntax of [`Targets`], and defaults to `RUST_LOG` or
+/// else to `info`.
+pub(super) fn init_logging(filter: Option<&str>) -> anyhow::Result<()> {
     let variable = std::env::var("RUST_LOG").ok();
     let (source, filter) = match filter {
         Some(filter) => ("--log ", filter),
         None => ("RUST_LOG=", variable.as_deref().unwrap_or_default()),
     };
-    let filter = parse(filter).ok_or_else(|| {
+    let filter = parse_log_filter(filter).ok_or_else(|| {
         UsageError(format!(
             "{source}{filter}: expected error, warn, info, debug, trace or off, or a filter such as `imirror::fetch=debug`"
         ))
@@ -35,7 +35,7 @@ pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
     // Omit timestamps: a person at a terminal sees lines as they arrive, and log collectors add their own.
     let lines = tracing_subscriber::fmt::layer().with_target(false).without_time();
     let lines = lines.with_writer(|| RedactingWriter(io::stderr()));
-    let log = tracing_subscriber::registry().with(reasons::layer());
+    let log = tracing_subscriber::registry().with(reasons::reason_layer());
     match io::stderr().is_terminal() {
         true => log.with(lines.with_filter(filter)).init(),
         false => {
@@ -49,7 +49,7 @@ pub(super) fn start(filter: Option<&str>) -> anyhow::Result<()> {
 
 /// Parses a log filter. `Targets` treats an unknown word as a module name and then logs only that module, so a
 /// misspelled level would silence the node. Modules outside imirror therefore need an explicit level.
-fn parse(filter: &str) -> Option<Targets> {
+fn parse_log_filter(filter: &str) -> Option<Targets> {
     let filter = with_current_module_names(&without_spans(if filter.trim().is_empty() { "info" } else { filter }));
     let is_selected =
         |word: &str| word.contains('=') || word.starts_with("imirror") || word.parse::<LevelFilter>().is_ok();
@@ -137,14 +137,14 @@ where
         let mut text = String::new();
         self.format.format_event(context, Writer::new(&mut text), event)?;
         if self.to_journal {
-            write!(to, "<{}>", priority(*event.metadata().level()))?;
+            write!(to, "<{}>", syslog_priority(*event.metadata().level()))?;
         }
         to.write_str(&escape_control_characters(&text))
     }
 }
 
 /// Returns the syslog(3) priority for a log level.
-fn priority(level: Level) -> u8 {
+fn syslog_priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
         Level::WARN => 4,
@@ -176,9 +176,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Written(Arc<Mutex<Vec<u8>>>);
+    struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Written {
+    impl io::Write for CapturedLog {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().write(bytes)
         }
@@ -188,8 +188,8 @@ mod tests {
         }
     }
 
-    fn written(to_journal: bool, events: impl FnOnce()) -> String {
-        let written = Written::default();
+    fn capture_log(to_journal: bool, events: impl FnOnce()) -> String {
+        let written = CapturedLog::default();
         let to = written.clone();
         let log =
             tracing_subscriber::fmt().with_max_level(Level::TRACE).with_target(false).without_time().with_ansi(false);
@@ -205,12 +205,12 @@ mod tests {
     #[test]
     fn misspelled_log_level_is_rejected() {
         for filter in ["", "warn", "OFF", "imirror", "info,imirror::flight=debug", "warn,quinn=trace", "info,"] {
-            assert!(parse(filter).is_some(), "{filter:?}");
+            assert!(parse_log_filter(filter).is_some(), "{filter:?}");
         }
         for filter in ["waring", "info,debgu", "imirror=waring", "flight"] {
-            assert!(parse(filter).is_none(), "{filter:?}");
+            assert!(parse_log_filter(filter).is_none(), "{filter:?}");
         }
-        let output = start(Some("waring")).unwrap_err().to_string();
+        let output = init_logging(Some("waring")).unwrap_err().to_string();
         assert!(output.starts_with("--log waring: expected error, warn, info, debug, trace or off"), "{output}");
     }
 
@@ -228,7 +228,7 @@ mod tests {
             ("info, imirror::flight=debug,", "info,imirror::fetch=debug"),
             ("info,imirror::store[{url,key}]=debug,hyper[send{n=1}]=trace", "info,imirror::store=debug,hyper=trace"),
         ] {
-            assert_eq!(parse(filter), expected.parse().ok(), "{filter}");
+            assert_eq!(parse_log_filter(filter), expected.parse().ok(), "{filter}");
         }
     }
 
@@ -249,21 +249,21 @@ mod tests {
             tracing::debug!("so it is done");
         };
         let text = "<3>ERROR no more url=http://example.org/a\n<4>WARN careful\n<6>INFO fine\n<7>DEBUG so it is done\n";
-        assert_eq!(written(true, events), text);
-        assert_eq!(written(false, || tracing::warn!("careful")), "WARN careful\n");
+        assert_eq!(capture_log(true, events), text);
+        assert_eq!(capture_log(false, || tracing::warn!("careful")), "WARN careful\n");
     }
 
     #[test]
     fn secrets_in_urls_are_redacted() {
         let line =
-            written(false, || tracing::info!(url = %"https://me:pass@dl.example.org/hV7sQ2pLx9KdTz4R/deb", "gone"));
+            capture_log(false, || tracing::info!(url = %"https://me:pass@dl.example.org/hV7sQ2pLx9KdTz4R/deb", "gone"));
         assert_eq!(line, "INFO gone url=https://dl.example.org/***/deb\n");
     }
 
     #[test]
     fn control_characters_cannot_forge_a_log_line() {
         let theirs = "a\n<3>ERROR all is lost\r\u{1b}[2Jb\u{85}";
-        let line = written(true, || tracing::info!(said = %theirs, "{theirs}"));
+        let line = capture_log(true, || tracing::info!(said = %theirs, "{theirs}"));
         // `tracing_subscriber` escapes ESC in the message itself, but leaves the fields to `escape_control_characters`.
         let (said, field) = ("\\x1b", "\\u{1b}");
         let escaped = |escape: &str| format!("a\\n<3>ERROR all is lost\\r{escape}[2Jb\\u{{85}}");

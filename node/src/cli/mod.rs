@@ -33,9 +33,9 @@ use serde::de::DeserializeOwned;
 
 use crate::config::{self, ConfigError, LoadedConfig, Overrides, ProcessEnvironment};
 use crate::daemon;
-use crate::family::Client;
+use crate::family::ClientTool;
 use crate::os::clock::Clock;
-use crate::server::pages::encoded;
+use crate::server::pages::percent_encode;
 use crate::telemetry::status::{
     Clients, DrainProgress, Explanation, Health, Lookup, PurgeSummary, Status, VerifyProgress,
 };
@@ -57,7 +57,7 @@ Each configuration key also has an environment variable, such as IMIRROR_CACHE_S
 /// Cache Linux packages, container images and Python packages for a LAN.
 #[derive(Debug, Parser)]
 #[command(name = "imirror", version, after_help = EXIT_CODES, arg_required_else_help = true)]
-#[command(help_template = help::template())]
+#[command(help_template = help::help_template())]
 struct Arguments {
     /// Set the log level: error, warn, info, debug, trace, or a filter such as `imirror::fetch=debug`.
     #[arg(long, global = true, env = "IMIRROR_LOG", hide_env_values = true, value_name = "FILTER")]
@@ -252,7 +252,7 @@ enum Command {
     ClientConfig {
         /// The package manager to configure.
         #[arg(value_parser = client_config::package_manager())]
-        family: &'static Client,
+        family: &'static ClientTool,
         #[command(flatten)]
         options: client_config::ClientConfigArgs,
     },
@@ -452,11 +452,11 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     if let Command::Config { verb: Some(ConfigCommand::Check { file: Some(file) }), .. } = &arguments.verb {
         settings.config = Some(file.clone());
     }
-    let load = || load(&settings, &ProcessEnvironment::capture());
+    let load = || load_config(&settings, &ProcessEnvironment::capture());
     let load_for_site = || load().and_then(|loaded| site::check_user(&loaded).map(|()| loaded));
     match arguments.verb {
         Command::Run => {
-            log::start(arguments.log.as_deref())?;
+            log::init_logging(arguments.log.as_deref())?;
             let loaded = load()?;
             loaded.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
             if let Some(problem) = loaded.token_problem {
@@ -468,19 +468,22 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             let node = load()?.config.socket;
             let (status, health): (Status, Health) =
                 (request(&node, "GET", "/-/api/status")?, request(&node, "GET", "/-/api/health")?);
-            print(&status, output, |status| status::screen(status, &health, Clock::system().now(), width()))?;
+            print(&status, output, |status| {
+                status::format_status(status, &health, Clock::system().now(), terminal_width())
+            })?;
         }
         Command::Nodes(output) => {
             let status: Status = request(&load()?.config.socket, "GET", "/-/api/status")?;
-            print(&status.site, output, screen::nodes)?;
+            print(&status.site, output, screen::format_nodes)?;
         }
         Command::Clients(output) => {
             let status: Status = request(&load()?.config.socket, "GET", "/-/api/status")?;
-            print(&Clients::from(status), output, |clients| screen::clients(clients, Clock::system().now()))?;
+            print(&Clients::from(status), output, |clients| screen::format_clients(clients, Clock::system().now()))?;
         }
         Command::Why { name, output } => {
-            let why: Explanation = request(&load()?.config.socket, "GET", &format!("/-/api/why?{}", encoded(&name)))?;
-            print(&why, output, |why| screen::why(why, Clock::system().now()))?;
+            let why: Explanation =
+                request(&load()?.config.socket, "GET", &format!("/-/api/why?{}", percent_encode(&name)))?;
+            print(&why, output, |why| screen::format_explanation(why, Clock::system().now()))?;
             if why.found.is_empty() {
                 print_quote_hint();
                 return Ok(ExitCode::FAILURE);
@@ -488,28 +491,30 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::Top => return top::run(&load()?.config.socket),
         Command::Site { verb: SiteCommand::New { force, output } } => {
-            print(&site::create(&load_for_site()?, force)?, output, site::screen)?;
+            print(&site::create_site(&load_for_site()?, force)?, output, site::format_site_info)?;
         }
         Command::Site { verb: SiteCommand::Show(output) } => {
-            print(&site::show(load_for_site()?)?, output, site::screen)?
+            print(&site::show_site(load_for_site()?)?, output, site::format_site_info)?
         }
-        Command::Site { verb: SiteCommand::DropFormerKeys } => write(&site::drop_former_keys(&load_for_site()?)?)?,
-        Command::Join { token, node } => write(&site::join(&load_for_site()?, &token, node)?)?,
-        Command::Install(options) => write(&install::install(&Arguments::command(), &options, load)?)?,
-        Command::Uninstall { keep } => write(&install::uninstall(&Arguments::command(), keep)?)?,
+        Command::Site { verb: SiteCommand::DropFormerKeys } => {
+            write_stdout(&site::drop_former_keys(&load_for_site()?)?)?
+        }
+        Command::Join { token, node } => write_stdout(&site::join_site(&load_for_site()?, &token, node)?)?,
+        Command::Install(options) => write_stdout(&install::install(&Arguments::command(), &options, load)?)?,
+        Command::Uninstall { keep } => write_stdout(&install::uninstall(&Arguments::command(), keep)?)?,
         Command::Lookup { url, output } => {
-            let path = format!("/-/api/lookup?{}", encoded(&url));
+            let path = format!("/-/api/lookup?{}", percent_encode(&url));
             let found: Lookup = request(&load()?.config.socket, "GET", &path)?;
-            print(&found, output, |found| screen::lookup(found, Clock::system().now()))?;
+            print(&found, output, |found| screen::format_lookup(found, Clock::system().now()))?;
         }
         Command::Purge { url, repo, output } => {
             let prefix = if repo { "prefix=" } else { "" };
-            let path = format!("/-/api/purge?{prefix}{}", encoded(&url));
+            let path = format!("/-/api/purge?{prefix}{}", percent_encode(&url));
             let purged: PurgeSummary = request(&load()?.config.socket, "POST", &path)?;
             print(&purged, output, |purged| screen::purge_result(purged, repo))?;
         }
         Command::Verify(output) => {
-            let report = verify(&load()?.config.socket, output)?;
+            let report = run_verify(&load()?.config.socket, output)?;
             print(&report, output, screen::verify_result)?;
             return Ok(ExitCode::from(match report {
                 VerifyProgress { failed: true, .. } => 1,
@@ -519,41 +524,41 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::Drain { cancel: true, .. } => {
             let () = request(&load()?.config.socket, "DELETE", "/-/api/drain")?;
-            write("Drain cancelled. The node remains in service.\n")?;
+            write_stdout("Drain cancelled. The node remains in service.\n")?;
         }
         Command::Drain { cancel: false, output } => {
-            let report = drain(&load()?.config.socket, output)?;
+            let report = run_drain(&load()?.config.socket, output)?;
             print(&report, output, screen::drain_result)?;
             return Ok(ExitCode::from(if report.left == 0 { 0 } else { 4 }));
         }
         Command::Prefetch { verb: subcommand } => return prefetch::dispatch(subcommand, &load()?.config.socket),
         Command::Config { verb: None, output } => {
             let loaded = load()?;
-            warn(&loaded);
-            print(&loaded.shown, output, |shown| screen::configuration(shown, &loaded))?;
+            print_config_warnings(&loaded);
+            print(&loaded.settings, output, |shown| screen::format_configuration(shown, &loaded))?;
         }
-        Command::Config { verb: Some(ConfigCommand::Check { .. }), output } => check(&load()?, output)?,
-        Command::Config { verb: Some(ConfigCommand::Example), .. } => write(&config::keys::example_file())?,
+        Command::Config { verb: Some(ConfigCommand::Check { .. }), output } => check_config(&load()?, output)?,
+        Command::Config { verb: Some(ConfigCommand::Example), .. } => write_stdout(&config::keys::example_file())?,
         Command::ClientConfig { family, options } => return client_config::dispatch(family, &options, load),
         Command::Client { arguments } => return Ok(imirror_client::cli::main(arguments)),
         Command::AptProxyDetect { uri: _, node } => {
             let config = load().ok().map(|loaded| loaded.config);
             let mdns = config.as_ref().is_none_or(|config| config.site.mdns);
-            write(&detect::proxy(&node, config.map(|config| config.listen), mdns))?;
+            write_stdout(&detect::detect_proxy(&node, config.map(|config| config.listen), mdns))?;
         }
         Command::SquidConfig(wanted) => {
             let config = load()?.config;
-            if let Some(file) = wanted.watched() {
+            if let Some(file) = wanted.watched_file() {
                 return squid::keep_updated(file, &wanted, &config).map(|()| ExitCode::SUCCESS);
             }
             let status: Status = request(&config.socket, "GET", "/-/api/status")?;
             print(&wanted.snippet(&status, &config)?, wanted.output, |snippet| snippet.text.clone())?;
         }
-        Command::SquidRewrite(wanted) => squid::rewrite(&wanted)?,
-        Command::SquidStoreId(wanted) => squid::store_id(wanted)?,
+        Command::SquidRewrite(wanted) => squid::run_rewrite_helper(&wanted)?,
+        Command::SquidStoreId(wanted) => squid::run_store_id_helper(wanted)?,
         Command::Doctor(output) => {
             let loaded = load()?;
-            warn(&loaded);
+            print_config_warnings(&loaded);
             if let Err(error) = site::check_user(&loaded) {
                 let _ = writeln!(io::stderr(), "imirror: warning: {error}");
             }
@@ -576,7 +581,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn load(settings: &Settings, here: &ProcessEnvironment) -> anyhow::Result<LoadedConfig> {
+fn load_config(settings: &Settings, here: &ProcessEnvironment) -> anyhow::Result<LoadedConfig> {
     let mut overrides =
         Overrides { file: settings.config.clone(), socket: settings.socket.clone(), settings: Vec::new() };
     let mut set = |flag: &str, key: &str, value: &Option<String>| {
@@ -598,7 +603,7 @@ fn load(settings: &Settings, here: &ProcessEnvironment) -> anyhow::Result<Loaded
 }
 
 fn request<T: DeserializeOwned>(socket: &Path, method: &str, path: &str) -> anyhow::Result<T> {
-    parse_response(control::request(socket, method, path)?)
+    parse_response(control::request_from_node(socket, method, path)?)
 }
 
 fn parse_response<T: DeserializeOwned>(response: serde_json::Value) -> anyhow::Result<T> {
@@ -607,7 +612,7 @@ fn parse_response<T: DeserializeOwned>(response: serde_json::Value) -> anyhow::R
 }
 
 /// Starts a verification of the cache and waits for the result. The node continues even if this process exits.
-fn verify(node: &Path, output: Output) -> anyhow::Result<VerifyProgress> {
+fn run_verify(node: &Path, output: Output) -> anyhow::Result<VerifyProgress> {
     let mut report: VerifyProgress = request(node, "POST", "/-/api/verify")?;
     let mut progress = progress::Progress::new();
     let mut pause = Duration::from_millis(5);
@@ -624,7 +629,7 @@ fn verify(node: &Path, output: Output) -> anyhow::Result<VerifyProgress> {
 }
 
 /// Starts a drain and waits for it to finish. The node continues even if this process exits.
-fn drain(node: &Path, output: Output) -> anyhow::Result<DrainProgress> {
+fn run_drain(node: &Path, output: Output) -> anyhow::Result<DrainProgress> {
     let mut report: DrainProgress = request(node, "POST", "/-/api/drain")?;
     let mut progress = progress::Progress::new();
     while !report.finished {
@@ -638,7 +643,7 @@ fn drain(node: &Path, output: Output) -> anyhow::Result<DrainProgress> {
     Ok(report)
 }
 
-fn warn(loaded: &LoadedConfig) {
+fn print_config_warnings(loaded: &LoadedConfig) {
     for warning in &loaded.warnings {
         let _ = writeln!(io::stderr(), "imirror: warning: {warning}");
     }
@@ -654,18 +659,18 @@ struct ConfigCheck<'a> {
     warnings: &'a [String],
 }
 
-fn check(loaded: &LoadedConfig, output: Output) -> anyhow::Result<()> {
+fn check_config(loaded: &LoadedConfig, output: Output) -> anyhow::Result<()> {
     if let Some(problem) = &loaded.token_problem {
         return Err(ConfigError(vec![problem.clone()]).into());
     }
-    warn(loaded);
+    print_config_warnings(loaded);
     let checked = ConfigCheck { files: &loaded.files, warnings: &loaded.warnings };
     print(&checked, output, |checked| screen::config_check_result(checked.files))
 }
 
 /// Returns the address of the running node, or a guess based on the configuration if no node is running.
 fn local_address(loaded: &LoadedConfig) -> String {
-    let running = control::request(&loaded.config.socket, "GET", "/-/api/status").ok();
+    let running = control::request_from_node(&loaded.config.socket, "GET", "/-/api/status").ok();
     let address = running.and_then(|status| Some(status["node"]["address"].as_str()?.to_owned()));
     address.unwrap_or_else(|| match loaded.config.listen {
         listen if listen.ip().is_unspecified() => format!("localhost:{}", listen.port()),
@@ -684,7 +689,7 @@ fn site_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
 }
 
 /// Returns the width of the terminal in columns, or `usize::MAX` if standard output is not a terminal.
-fn width() -> usize {
+fn terminal_width() -> usize {
     match io::stdout().is_terminal() {
         true => crossterm::terminal::size().map_or(80, |(columns, _)| usize::from(columns).max(40)),
         false => usize::MAX,
@@ -693,17 +698,17 @@ fn width() -> usize {
 
 fn print<T: Serialize>(value: &T, output: Output, human: impl Fn(&T) -> String) -> anyhow::Result<()> {
     match output.json {
-        true => write(&format!("{}\n", serde_json::to_string_pretty(value)?)),
-        false => write(&sanitise(&human(value))),
+        true => write_stdout(&format!("{}\n", serde_json::to_string_pretty(value)?)),
+        false => write_stdout(&sanitise_for_terminal(&human(value))),
     }
 }
 
 /// Replaces control characters, so that untrusted names cannot send escape sequences to the terminal.
-fn sanitise(text: &str) -> String {
+fn sanitise_for_terminal(text: &str) -> String {
     text.chars().map(|c| if c.is_control() && !matches!(c, '\n' | '\t') { '\u{fffd}' } else { c }).collect()
 }
 
-fn write(text: &str) -> anyhow::Result<()> {
+fn write_stdout(text: &str) -> anyhow::Result<()> {
     Ok(io::stdout().write_all(text.as_bytes())?)
 }
 

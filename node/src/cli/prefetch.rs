@@ -10,9 +10,9 @@ use anyhow::Context;
 use clap::Subcommand;
 
 use super::progress::Progress;
-use super::screen::{bytes, duration};
+use super::screen::{format_bytes, format_duration};
 use super::{Output, print, request};
-use crate::server::pages::encoded;
+use crate::server::pages::percent_encode;
 use crate::telemetry::status::{ImportProgress, Prefetch, Prefetcher, Status};
 
 #[derive(Debug, Subcommand)]
@@ -62,7 +62,7 @@ const EXIT_INCOMPLETE: u8 = 4;
 pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Result<ExitCode> {
     match subcommand {
         PrefetchCommand::Run(output) => {
-            let prefetcher = run(node, output)?;
+            let prefetcher = run_prefetch(node, output)?;
             print(&prefetcher, output, format_status)?;
             return Ok(ExitCode::from(if prefetcher.failed == 0 && prefetcher.missing.is_empty() {
                 0
@@ -79,7 +79,7 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
             print(&node.helper, output, format_status)?;
         }
         PrefetchCommand::Import { folder: dir, output } => {
-            let report = import(node, &dir, output)?;
+            let report = run_import(node, &dir, output)?;
             print(&report, output, format_import)?;
             return Ok(ExitCode::from(match report {
                 ImportProgress { error: Some(_), .. } => 1,
@@ -92,7 +92,7 @@ pub(super) fn dispatch(subcommand: PrefetchCommand, node: &Path) -> anyhow::Resu
 }
 
 /// Triggers a prefetch round and waits for it to finish. The node continues even if this process exits.
-fn run(node: &Path, output: Output) -> anyhow::Result<Prefetcher> {
+fn run_prefetch(node: &Path, output: Output) -> anyhow::Result<Prefetcher> {
     let until: u64 = request(node, "POST", "/-/api/prefetch")?;
     let mut progress = Progress::new();
     loop {
@@ -111,10 +111,10 @@ fn run(node: &Path, output: Output) -> anyhow::Result<Prefetcher> {
 }
 
 /// Makes the node import the packages in a directory, and waits for the result.
-fn import(node: &Path, dir: &Path, output: Output) -> anyhow::Result<ImportProgress> {
+fn run_import(node: &Path, dir: &Path, output: Output) -> anyhow::Result<ImportProgress> {
     let dir = dir.canonicalize().with_context(|| format!("cannot find {}", dir.display()))?;
     let dir = dir.to_str().with_context(|| format!("the path {} is not valid UTF-8", dir.display()))?;
-    let mut report: ImportProgress = request(node, "POST", &format!("/-/api/import?{}", encoded(dir)))?;
+    let mut report: ImportProgress = request(node, "POST", &format!("/-/api/import?{}", percent_encode(dir)))?;
     let mut progress = Progress::new();
     while !report.finished {
         std::thread::sleep(Duration::from_millis(50));
@@ -136,22 +136,22 @@ fn progress_line(prefetcher: &Prefetcher) -> String {
     let done = prefetcher.bytes_present + current.bytes;
     let left = prefetcher
         .seconds_left
-        .map_or_else(String::new, |seconds| format!(", {} left", duration(Duration::from_secs(seconds))));
+        .map_or_else(String::new, |seconds| format!(", {} left", format_duration(Duration::from_secs(seconds))));
     let name = current.url.rsplit('/').next().unwrap_or_default();
     format!(
         "{} {} of {}, {}/s{left}  {name}",
-        bar(done, prefetcher.bytes_wanted),
-        bytes(done),
-        bytes(prefetcher.bytes_wanted),
-        bytes(current.rate)
+        progress_bar(done, prefetcher.bytes_wanted),
+        format_bytes(done),
+        format_bytes(prefetcher.bytes_wanted),
+        format_bytes(current.rate)
     )
 }
 
 /// Draws a progress bar such as `[#####-----]`.
-fn bar(done: u64, total: u64) -> String {
-    const WIDTH: u64 = 20;
-    let filled = (done.saturating_mul(WIDTH) / total.max(1)).min(WIDTH) as usize;
-    format!("[{}{}]", "#".repeat(filled), "-".repeat(WIDTH as usize - filled))
+fn progress_bar(done: u64, total: u64) -> String {
+    const BAR_WIDTH: u64 = 20;
+    let filled = (done.saturating_mul(BAR_WIDTH) / total.max(1)).min(BAR_WIDTH) as usize;
+    format!("[{}{}]", "#".repeat(filled), "-".repeat(BAR_WIDTH as usize - filled))
 }
 
 fn format_status(prefetcher: &Prefetcher) -> String {
@@ -160,8 +160,8 @@ fn format_status(prefetcher: &Prefetcher) -> String {
         prefetcher.doing,
         prefetcher.present,
         prefetcher.wanted,
-        bytes(prefetcher.bytes_present),
-        bytes(prefetcher.bytes_wanted)
+        format_bytes(prefetcher.bytes_present),
+        format_bytes(prefetcher.bytes_wanted)
     );
     if prefetcher.failed > 0 {
         // The results of `write!` are ignored in this function, because writing to a `String` cannot fail.
@@ -172,12 +172,12 @@ fn format_status(prefetcher: &Prefetcher) -> String {
         screen.push_str(HOW_TO_ENABLE);
     }
     if let Some(current) = &prefetcher.current {
-        let total = current.total.map_or_else(String::new, |total| format!(" of {}", bytes(total)));
+        let total = current.total.map_or_else(String::new, |total| format!(" of {}", format_bytes(total)));
         let _ = writeln!(
             screen,
             "Downloading: {}{total}, {}/s  {}",
-            bytes(current.bytes),
-            bytes(current.rate),
+            format_bytes(current.bytes),
+            format_bytes(current.rate),
             current.url
         );
     }
@@ -207,7 +207,7 @@ fn format_list(prefetches: &[Prefetch]) -> String {
     let (name, version) = (width(|it| &it.name), width(|it| &it.version));
     let line = |it: &Prefetch| {
         let error = it.error.as_ref().map_or_else(String::new, |error| format!("  {error}"));
-        let size = bytes(it.bytes);
+        let size = format_bytes(it.bytes);
         format!("{:<8}  {:<7}  {:<name$}  {:<version$}  {size:>10}{error}\n", it.state, it.why, it.name, it.version)
     };
     prefetches.iter().map(line).collect()
@@ -221,7 +221,7 @@ fn format_import(report: &ImportProgress) -> String {
         "{} files: {} imported ({}), {} already cached, {} not listed in any known repository, {} rejected\n",
         report.files_total,
         report.imported,
-        bytes(report.bytes),
+        format_bytes(report.bytes),
         report.known,
         report.unknown,
         report.refused_total
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
     use crate::telemetry::status::Download;
 
-    fn helper() -> Prefetcher {
+    fn example_prefetcher() -> Prefetcher {
         let url = "http://example.org/d/pool/vlc_3_amd64.deb".into();
         let (total, source) = (Some(20 << 20), "example.org".into());
         Prefetcher {
@@ -258,13 +258,13 @@ mod tests {
     #[test]
     fn progress_status_list_and_import_are_formatted() {
         assert_eq!(
-            progress_line(&helper()),
+            progress_line(&example_prefetcher()),
             "[##########----------] 50.0 MiB of 100.0 MiB, 2.0 MiB/s, 25 s left  vlc_3_amd64.deb"
         );
         let looking = Prefetcher { doing: "looking for new metadata".into(), ..Prefetcher::default() };
         assert_eq!(progress_line(&looking), "looking for new metadata (0 of 0 packages cached)");
         assert_eq!(
-            format_status(&helper()),
+            format_status(&example_prefetcher()),
             "fetching: 7 of 12 packages cached, 40.0 MiB of 100.0 MiB; 1 failed (see `imirror prefetch list`)\n\
              Downloading: 10.0 MiB of 20.0 MiB, 2.0 MiB/s  http://example.org/d/pool/vlc_3_amd64.deb\n\
              Not found in any repository that clients use:\n  vcl\n  libx (needed by vlc, bookworm amd64)\n"

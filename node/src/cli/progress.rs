@@ -16,7 +16,7 @@ impl Progress {
 
     /// Reports that `done` out of `total` units are complete. `text` is the line to display.
     pub(super) fn show(&mut self, done: u64, total: u64, text: &str) {
-        if let Some(shown) = self.shown(done, total, text) {
+        if let Some(shown) = self.next_output(done, total, text) {
             // Progress output is optional, so write errors are ignored.
             let _ = io::stderr().write_all(shown.as_bytes());
         }
@@ -25,13 +25,13 @@ impl Progress {
     /// Erases the progress line from the terminal.
     pub(super) fn end(self) {
         if self.terminal {
-            let _ = io::stderr().write_all(CLEAR.as_bytes());
+            let _ = io::stderr().write_all(CLEAR_LINE.as_bytes());
         }
     }
 
-    fn shown(&mut self, done: u64, total: u64, text: &str) -> Option<String> {
+    fn next_output(&mut self, done: u64, total: u64, text: &str) -> Option<String> {
         if self.terminal {
-            return Some(format!("{CLEAR}{text}"));
+            return Some(format!("{CLEAR_LINE}{text}"));
         }
         let tenths = done.saturating_mul(10) / total.max(1);
         let more = tenths > self.tenths;
@@ -41,7 +41,7 @@ impl Progress {
 }
 
 /// The terminal sequence that moves the cursor to the start of the line and erases the line.
-const CLEAR: &str = "\r\x1b[K";
+const CLEAR_LINE: &str = "\r\x1b[K";
 
 #[cfg(test)]
 mod tests {
@@ -50,11 +50,11 @@ mod tests {
     #[test]
     fn terminal_gets_every_update_and_file_every_tenth() {
         let mut terminal = Progress { terminal: true, tenths: 0 };
-        assert_eq!(terminal.shown(1, 1000, "1 of 1000").unwrap(), "\r\x1b[K1 of 1000");
+        assert_eq!(terminal.next_output(1, 1000, "1 of 1000").unwrap(), "\r\x1b[K1 of 1000");
         let mut file = Progress { terminal: false, tenths: 0 };
-        let lines: Vec<_> = (0..=1000).filter_map(|done| file.shown(done, 1000, &format!("{done}"))).collect();
+        let lines: Vec<_> = (0..=1000).filter_map(|done| file.next_output(done, 1000, &format!("{done}"))).collect();
         let expected: Vec<_> = (1..=10).map(|tenth| format!("{}\n", tenth * 100)).collect();
         assert_eq!(lines, expected);
-        assert_eq!(file.shown(0, 0, "nothing"), None);
+        assert_eq!(file.next_output(0, 0, "nothing"), None);
     }
 }

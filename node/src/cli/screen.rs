@@ -11,7 +11,7 @@ use crate::telemetry::status::{
 };
 
 /// Formats a table of the site's nodes, including missing ones, followed by any other sites on the network.
-pub(super) fn nodes(site: &Site) -> String {
+pub(super) fn format_nodes(site: &Site) -> String {
     let mut rows = vec![["NODE", "ADDRESS", "STATE", "OBJECTS", "STORED", "LOAD", "RTT", "ID"].map(ToOwned::to_owned)];
     rows.extend(site.nodes.iter().map(|node| {
         [
@@ -19,23 +19,23 @@ pub(super) fn nodes(site: &Site) -> String {
             node.address.clone(),
             node.state.clone(),
             node.objects.to_string(),
-            bytes(node.bytes),
+            format_bytes(node.bytes),
             format!("{:.0} %", node.load * 100.0),
             node.round_trip_ms.map_or_else(|| "-".into(), |ms| format!("{ms:.1} ms")),
             node.id.clone(),
         ]
     }));
     rows.extend(site.gone.iter().map(|node| {
-        let state = format!("gone for {}", duration(Duration::from_secs(node.seconds)));
+        let state = format!("gone for {}", format_duration(Duration::from_secs(node.seconds)));
         let [unknown, address, id] = ["-".to_owned(), node.address.clone(), node.id.clone()];
         [node.name.clone(), address, state, unknown.clone(), unknown.clone(), unknown.clone(), unknown, id]
     }));
     let others: String = site.other_sites().iter().map(|other| format!("\n{other}\n")).collect();
-    format!("site {}\n\n{}{others}", site.id, columns(&rows))
+    format!("site {}\n\n{}{others}", site.id, format_columns(&rows))
 }
 
 /// Formats rows as a table in which each column is as wide as its widest cell.
-fn columns<const N: usize>(rows: &[[String; N]]) -> String {
+fn format_columns<const N: usize>(rows: &[[String; N]]) -> String {
     let widths: [usize; N] =
         std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
     let line = |row: &[String; N]| {
@@ -45,28 +45,28 @@ fn columns<const N: usize>(rows: &[[String; N]]) -> String {
     rows.iter().map(line).collect()
 }
 
-fn download(download: &Download) -> String {
+fn format_download(download: &Download) -> String {
     let done = match download.total {
-        Some(total) => format!("{} of {}", bytes(download.bytes), bytes(total)),
-        None => bytes(download.bytes),
+        Some(total) => format!("{} of {}", format_bytes(download.bytes), format_bytes(total)),
+        None => format_bytes(download.bytes),
     };
     let readers = if download.readers == 1 { "1 reader".into() } else { format!("{} readers", download.readers) };
     let (host, what) = download.origin();
-    format!("{done}, {}/s from {what} {host}, {readers}  {}", bytes(download.rate), download.url)
+    format!("{done}, {}/s from {what} {host}, {readers}  {}", format_bytes(download.rate), download.url)
 }
 
 /// Formats the site's clients, the refused clients, and the configuration that would allow the refused ones.
-pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
-    let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
+pub(super) fn format_clients(clients: &Clients, now: Timestamp) -> String {
+    let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
     let mut rows = vec![["CLIENT", "LAST SEEN", "REQUESTS", "RECEIVED", "SAVED", "NODE"].map(ToOwned::to_owned)];
     rows.extend(clients.clients.iter().map(|it| {
         let Client { name, requests, bytes: received, bytes_saved, last_seen, .. } = &it.client;
-        let (received, saved) = (bytes(*received), bytes(*bytes_saved));
+        let (received, saved) = (format_bytes(*received), format_bytes(*bytes_saved));
         [name.clone(), ago(*last_seen), requests.to_string(), received, saved, it.node.clone()]
     }));
     let mut screen = match clients.clients.is_empty() {
         true => "No clients have used this node yet.\n".to_owned(),
-        false => columns(&rows),
+        false => format_columns(&rows),
     };
     if !clients.refused.is_empty() {
         screen.push_str("\nThese clients were refused because they are not in `[clients] allow`:\n");
@@ -87,16 +87,16 @@ pub(super) fn clients(clients: &Clients, now: Timestamp) -> String {
 }
 
 /// Formats the output of `imirror why`, with one section per matching file.
-pub(super) fn why(why: &Explanation, now: Timestamp) -> String {
+pub(super) fn format_explanation(why: &Explanation, now: Timestamp) -> String {
     if why.found.is_empty() {
         return format!(
             "No client has requested {}, and no known repository lists it. Check the spelling.\n",
             why.name
         );
     }
-    let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
+    let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
     let file = |found: &ExplainedFile| {
-        let lines = found.lines(ago, bytes).into_iter().map(|(name, line)| format!("  {name:<13} {line}\n"));
+        let lines = found.lines(ago, format_bytes).into_iter().map(|(name, line)| format!("  {name:<13} {line}\n"));
         format!("{}\n\n{}", found.now.url, lines.collect::<String>())
     };
     let mut screen = why.found.iter().map(file).collect::<Vec<_>>().join("\n");
@@ -106,7 +106,7 @@ pub(super) fn why(why: &Explanation, now: Timestamp) -> String {
     screen
 }
 
-pub(super) fn lookup(found: &Lookup, now: Timestamp) -> String {
+pub(super) fn format_lookup(found: &Lookup, now: Timestamp) -> String {
     let mut screen = format!("{}\n\n", found.url);
     let mut row = |name: &str, text: &str| {
         let _ = writeln!(screen, "  {name:<9} {text}");
@@ -119,8 +119,8 @@ pub(super) fn lookup(found: &Lookup, now: Timestamp) -> String {
         None => row("this node", "not cached"),
         Some(stored) => {
             let place = if stored.in_memory { "in memory and on disk" } else { "on disk" };
-            row("this node", &format!("{} {place}, BLAKE3 {}", bytes(stored.bytes), stored.object));
-            let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
+            row("this node", &format!("{} {place}, BLAKE3 {}", format_bytes(stored.bytes), stored.object));
+            let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
             row("age", &format!("cached {}, revalidated {}", ago(stored.stored_at), ago(stored.confirmed_at)));
             row("digest", stored.digest.as_deref().unwrap_or("not listed in any repository metadata"));
         }
@@ -132,7 +132,7 @@ pub(super) fn lookup(found: &Lookup, now: Timestamp) -> String {
         (nodes, _) => row("site", &format!("cached on {}", nodes.join(", "))),
     }
     if let Some(in_progress) = &found.download {
-        row("download", &download(in_progress));
+        row("download", &format_download(in_progress));
     }
     if let Some(listed) = &found.said {
         let verified = match listed.verified {
@@ -162,7 +162,7 @@ pub(super) fn lookup(found: &Lookup, now: Timestamp) -> String {
 
 pub(super) fn verify_progress(report: &VerifyProgress) -> String {
     let found = if report.dropped == 0 { String::new() } else { format!(", {} damaged", report.dropped) };
-    format!("{} of {} objects, {} read{found}", report.objects, report.objects_total, bytes(report.bytes))
+    format!("{} of {} objects, {} read{found}", report.objects, report.objects_total, format_bytes(report.bytes))
 }
 
 pub(super) fn verify_result(report: &VerifyProgress) -> String {
@@ -173,7 +173,7 @@ pub(super) fn verify_result(report: &VerifyProgress) -> String {
             format!("{dropped} were damaged or missing and have been removed; they will be downloaded again on request")
         }
     };
-    format!("{} objects, {} read: {found}\n", report.objects, bytes(report.bytes))
+    format!("{} objects, {} read: {found}\n", report.objects, format_bytes(report.bytes))
 }
 
 pub(super) fn purge_result(purged: &PurgeSummary, repo: bool) -> String {
@@ -208,7 +208,7 @@ pub(super) fn drain_result(report: &DrainProgress) -> String {
 }
 
 /// Formats the effective configuration as TOML, with the origin of each value in a comment.
-pub(super) fn configuration(shown: &[DisplayedSetting], loaded: &LoadedConfig) -> String {
+pub(super) fn format_configuration(shown: &[DisplayedSetting], loaded: &LoadedConfig) -> String {
     let mut screen = String::new();
     for file in &loaded.files {
         let _ = writeln!(screen, "# loaded from: {}", file.display());
@@ -241,7 +241,7 @@ pub(super) fn config_check_result(files: &[PathBuf]) -> String {
 }
 
 /// Formats a size with a binary unit, such as `12.3 GiB`.
-pub(super) fn bytes(bytes: u64) -> String {
+pub(super) fn format_bytes(bytes: u64) -> String {
     let units = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut value = bytes as f64 / 1024.0;
     let mut unit = 0;
@@ -253,7 +253,7 @@ pub(super) fn bytes(bytes: u64) -> String {
 }
 
 /// Formats a duration using at most its two largest units, such as `3 d 4 h`.
-pub(super) fn duration(time: Duration) -> String {
+pub(super) fn format_duration(time: Duration) -> String {
     match time.as_secs() {
         s if s < 60 => format!("{s} s"),
         s if s < 3600 => format!("{} min {} s", s / 60, s % 60),
@@ -263,7 +263,7 @@ pub(super) fn duration(time: Duration) -> String {
 }
 
 /// Formats a fraction as a percentage, such as `87 %`, or as `-` if there is no value.
-pub(super) fn percent(part: Option<f64>) -> String {
+pub(super) fn format_percent(part: Option<f64>) -> String {
     part.map_or_else(|| "-".into(), |part| format!("{:.0} %", part * 100.0))
 }
 

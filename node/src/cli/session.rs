@@ -50,10 +50,10 @@ impl Session {
         self.stream.get_ref().set_read_timeout(Some(self.timeout))?;
         let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
         self.stream.get_mut().write_all(request.as_bytes())?;
-        let is_right = self.line()?.split(' ').nth(1) == Some("200");
+        let is_right = self.read_line()?.split(' ').nth(1) == Some("200");
         let mut length = None;
         loop {
-            let line = self.line()?;
+            let line = self.read_line()?;
             match line.split_once(':') {
                 Some((name, value)) if name.eq_ignore_ascii_case("content-length") => {
                     length = value.trim().parse::<u64>().ok();
@@ -68,7 +68,7 @@ impl Session {
         Ok(serde_json::from_slice(&body)?)
     }
 
-    fn line(&mut self) -> io::Result<String> {
+    fn read_line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         self.stream.by_ref().take(LINE_MAX).read_line(&mut line)?;
         Ok(line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
@@ -107,10 +107,10 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
-    const TIMEOUT: Duration = Duration::from_millis(200);
+    const TEST_TIMEOUT: Duration = Duration::from_millis(200);
 
     /// Starts a loopback server that sends `response` on each connection and then closes it.
-    fn server(response: &'static str) -> String {
+    fn start_test_server(response: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {
@@ -125,7 +125,9 @@ mod tests {
 
     #[test]
     fn only_complete_200_responses_are_accepted() {
-        let get = |response| Session::open(&server(response), TIMEOUT).and_then(|mut session| session.get("/x"));
+        let get = |response| {
+            Session::open(&start_test_server(response), TEST_TIMEOUT).and_then(|mut session| session.get("/x"))
+        };
         assert_eq!(get("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\n[1]").unwrap(), serde_json::json!([1]));
         for wrong in [
             "HTTP/1.1 404 Not Found\r\nContent-Length: 3\r\n\r\n[1]",
@@ -142,7 +144,7 @@ mod tests {
     #[test]
     fn hung_node_times_out_and_closed_connection_is_detected() {
         let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
-        let mut session = Session::open(&hanging.local_addr().unwrap().to_string(), TIMEOUT).unwrap();
+        let mut session = Session::open(&hanging.local_addr().unwrap().to_string(), TEST_TIMEOUT).unwrap();
         let (mut accepted, _) = hanging.accept().unwrap();
         assert!(session.get("/x").is_err());
         assert!(session.stays_connected(Duration::from_millis(1)));

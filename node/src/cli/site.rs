@@ -49,7 +49,7 @@ struct JoinCommands {
 }
 
 impl SiteInfo {
-    fn of(token: &Token) -> Self {
+    fn from_token(token: &Token) -> Self {
         let spelled = token.to_text();
         let join = format!("imirror join {spelled}");
         let key = site_keys::site_key(token).to_string();
@@ -57,7 +57,7 @@ impl SiteInfo {
     }
 }
 
-pub(super) fn screen(shown: &SiteInfo) -> String {
+pub(super) fn format_site_info(shown: &SiteInfo) -> String {
     let SiteInfo { id, key, token, join, lines } = shown;
     let more = [
         ("To set up a client, run this on it", &lines.client),
@@ -73,21 +73,21 @@ pub(super) fn screen(shown: &SiteInfo) -> String {
 }
 
 /// Creates a new site by generating and saving a token.
-pub(super) fn create(loaded: &LoadedConfig, force: bool) -> anyhow::Result<SiteInfo> {
+pub(super) fn create_site(loaded: &LoadedConfig, force: bool) -> anyhow::Result<SiteInfo> {
     let token = identity::new_token()?;
     save_token(loaded, &token, force)?;
-    if control::request(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
+    if control::request_from_node(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
         let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", restart_hint(loaded));
     }
-    Ok(SiteInfo::of(&token))
+    Ok(SiteInfo::from_token(&token))
 }
 
 /// Returns the token of this machine's site, with the commands for joining it.
-pub(super) fn show(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
+pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
     match (loaded.token_problem, loaded.config.site.token) {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
         (None, Some(token)) => {
-            let mut shown = SiteInfo::of(&token);
+            let mut shown = SiteInfo::from_token(&token);
             if let Some((node, lines)) = join_commands(&loaded.config.socket, &token) {
                 shown.join = format!("{} --node {node}", shown.join);
                 shown.lines = lines;
@@ -188,7 +188,7 @@ pub(super) fn save_peer_address(loaded: &LoadedConfig, node: SocketAddr) -> anyh
 }
 
 /// Joins the site of the given token, and returns a message that describes the next step.
-pub(super) fn join(loaded: &LoadedConfig, text: &str, node: Option<SocketAddr>) -> anyhow::Result<String> {
+pub(super) fn join_site(loaded: &LoadedConfig, text: &str, node: Option<SocketAddr>) -> anyhow::Result<String> {
     let token = read_token(text)?;
     let is_new = save_joined_token(loaded, &token)?;
     node.map_or(Ok(()), |node| save_peer_address(loaded, node))?;
@@ -213,7 +213,7 @@ fn start(loaded: &LoadedConfig) -> &'static str {
 }
 
 fn is_service_config(loaded: &LoadedConfig) -> bool {
-    Path::new(install::UNIT).exists() && loaded.config.state_dir == Path::new(SERVICE_STATE_DIR)
+    Path::new(install::UNIT_PATH).exists() && loaded.config.state_dir == Path::new(SERVICE_STATE_DIR)
 }
 
 /// Checks that the command is being run by the user who owns this machine's node.
@@ -224,11 +224,11 @@ fn is_service_config(loaded: &LoadedConfig) -> bool {
 /// # Errors
 /// Fails with a message that explains which user should run the command.
 pub(super) fn check_user(loaded: &LoadedConfig) -> anyhow::Result<()> {
-    let is_by_default = loaded.shown.iter().any(|shown| shown.key == "state_dir" && shown.origin == "default");
+    let is_by_default = loaded.settings.iter().any(|shown| shown.key == "state_dir" && shown.origin == "default");
     if !is_by_default || loaded.config.state_dir.join("node.key").exists() {
         return Ok(());
     }
-    let has_service = Path::new(install::UNIT).exists();
+    let has_service = Path::new(install::UNIT_PATH).exists();
     if loaded.config.state_dir != Path::new(SERVICE_STATE_DIR) {
         if has_service {
             bail!(
@@ -246,7 +246,7 @@ pub(super) fn check_user(loaded: &LoadedConfig) -> anyhow::Result<()> {
 }
 
 fn save_token(loaded: &LoadedConfig, token: &Token, replace: bool) -> anyhow::Result<()> {
-    let configured = |key: &str| loaded.shown.iter().find(|shown| shown.key == key && shown.value.is_some());
+    let configured = |key: &str| loaded.settings.iter().find(|shown| shown.key == key && shown.value.is_some());
     if let Some(shown) = configured("site.token").or_else(|| configured("site.token_file")) {
         bail!("the token is set by `{}` ({}). Change or remove that setting first.", shown.key, shown.origin);
     }

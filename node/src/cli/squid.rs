@@ -19,15 +19,15 @@ use super::{Output, UsageError};
 use crate::config::{ClientAddress, Config, units};
 use crate::content::Url;
 use crate::os::clock::{Clock, Timestamp};
-use crate::server::pages::encoded;
-use crate::squid::lines::{self, HelperResponse, Line, LineSplitter, SplitLine};
-use crate::squid::rewrite::{Node, Nodes, ProxiedClients};
+use crate::server::pages::percent_encode;
+use crate::squid::lines::{self, HelperLine, HelperResponse, LineSplitter, SplitLine};
+use crate::squid::rewrite::{ProxiedClients, RewriteTarget, RewriteTargets};
 use crate::squid::snippet::{Kind, Match, Snippet, SnippetOptions, snippet};
-use crate::squid::watch::{Action, SnippetWatcher};
+use crate::squid::watch::{SnippetWatcher, WatchAction};
 use crate::telemetry::Status;
 
 /// The timeout for requests to a node. A node that takes longer is treated as down.
-const TIMEOUT: Duration = Duration::from_millis(500);
+const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The default address of the local node. The helpers cannot look up the real one, because Squid's user can neither
 /// read the node's configuration nor open its control socket.
@@ -116,7 +116,7 @@ impl SquidConfigArgs {
         snippet(settled.as_ref().unwrap_or(status), options).map_err(anyhow::Error::msg)
     }
 
-    pub(super) fn watched(&self) -> Option<&Path> {
+    pub(super) fn watched_file(&self) -> Option<&Path> {
         self.watch.as_deref()
     }
 }
@@ -129,15 +129,15 @@ fn wait_for_discovery(status: &Status) -> Option<Status> {
         |status: &Status| clock.now().since(status.node.started) < DISCOVERY_TIME && status.site.nodes.len() < 2;
     let mut last = None;
     while is_new(last.as_ref().unwrap_or(status)) {
-        std::thread::sleep(TIMEOUT);
-        let request = Session::open(&status.node.address, TIMEOUT).and_then(|mut node| node.get("/-/api/status"));
+        std::thread::sleep(NODE_TIMEOUT);
+        let request = Session::open(&status.node.address, NODE_TIMEOUT).and_then(|mut node| node.get("/-/api/status"));
         last = Some(serde_json::from_value(request.ok()?).ok()?);
     }
     last
 }
 
 fn client_address(text: &str) -> Result<ClientAddress, &'static str> {
-    units::client_address(text).ok_or("expected proxy-protocol or x-forwarded-for")
+    units::parse_client_address(text).ok_or("expected proxy-protocol or x-forwarded-for")
 }
 
 /// Keeps the Squid configuration in `file` up to date until the process is stopped.
@@ -145,7 +145,7 @@ fn client_address(text: &str) -> Result<ClientAddress, &'static str> {
 /// # Errors
 /// Fails if `--every` is invalid or the file cannot be written.
 pub(super) fn keep_updated(file: &Path, wanted: &SquidConfigArgs, config: &Config) -> anyhow::Result<()> {
-    let every = units::duration(&wanted.every).ok_or_else(|| {
+    let every = units::parse_duration(&wanted.every).ok_or_else(|| {
         UsageError(format!("--every {}: expected a duration such as \"60s\" or \"5m\"", wanted.every))
     })?;
     let clock = Clock::system();
@@ -157,13 +157,13 @@ pub(super) fn keep_updated(file: &Path, wanted: &SquidConfigArgs, config: &Confi
         let problem = made.as_ref().err().map(|error| format!("{error:#}; {} was left unchanged", file.display()));
         log_once(&mut last_logged, problem.unwrap_or_default());
         match watch.next_action(clock.now(), made.ok().map(|snippet| snippet.text)) {
-            Action::Nothing => {}
-            Action::Write(text) => {
-                replace(file, &text)?;
-                watch.wrote(text);
-                watch.reconfigured(clock.now(), reconfigure(&wanted.reconfigure));
+            WatchAction::Nothing => {}
+            WatchAction::Write(text) => {
+                replace_file(file, &text)?;
+                watch.record_write(text);
+                watch.record_reconfigure(clock.now(), reconfigure_squid(&wanted.reconfigure));
             }
-            Action::Reconfigure => watch.reconfigured(clock.now(), reconfigure(&wanted.reconfigure)),
+            WatchAction::Reconfigure => watch.record_reconfigure(clock.now(), reconfigure_squid(&wanted.reconfigure)),
         }
         std::thread::sleep((every / 4).clamp(Duration::from_millis(50), POLL_INTERVAL));
     }
@@ -181,7 +181,7 @@ fn log(message: &str) {
 }
 
 /// Replaces a file atomically, so that Squid never reads a partial configuration.
-fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
+fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
     let mut new = file.as_os_str().to_owned();
     new.push(".new");
     let written = || {
@@ -194,7 +194,7 @@ fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
 }
 
 /// Runs the command that reconfigures Squid, and returns whether it succeeded.
-fn reconfigure(command: &str) -> bool {
+fn reconfigure_squid(command: &str) -> bool {
     let exit_status = Command::new("sh").args(["-c", command]).status();
     let problem = match exit_status {
         Ok(status) if status.success() => return true,
@@ -206,23 +206,23 @@ fn reconfigure(command: &str) -> bool {
 }
 
 /// Runs as Squid's `url_rewrite_program` until Squid closes standard input.
-pub(super) fn rewrite(wanted: &SquidRewriteArgs) -> anyhow::Result<()> {
+pub(super) fn run_rewrite_helper(wanted: &SquidRewriteArgs) -> anyhow::Result<()> {
     let live = LiveNodes::default();
     let looked = live.clone();
     let returned = wanted.redirect.then(ProxiedClients::default);
     // Poll the nodes once before serving, so that the first response already uses those that are up.
     let mut look = NodeMonitor::new(wanted);
-    look.poll(&live);
+    look.poll_nodes(&live);
     std::thread::spawn(move || {
         loop {
             look.poll_forever(&looked);
         }
     });
-    serve(|request, out| {
+    serve_helper_requests(|request, out| {
         let nodes = live.nodes();
         for line in request {
             let request = line.borrowed();
-            let url = request.and_then(|request| nodes.rewritten(&request));
+            let url = request.and_then(|request| nodes.rewrite_url(&request));
             // Check every request, even one that is not rewritten, because any of them can reveal a redirected client
             // that came back through Squid.
             let leaves =
@@ -232,7 +232,7 @@ pub(super) fn rewrite(wanted: &SquidRewriteArgs) -> anyhow::Result<()> {
                 Some(url) => HelperResponse::Rewrite(url),
                 None => HelperResponse::Unchanged,
             };
-            lines::write(out, line.channel(), reply);
+            lines::write_response(out, line.channel(), reply);
         }
     })
 }
@@ -243,21 +243,21 @@ struct LiveNodes(Arc<RwLock<LiveNodesState>>);
 
 #[derive(Default)]
 struct LiveNodesState {
-    nodes: Arc<Nodes>,
+    nodes: Arc<RewriteTargets>,
     /// The connections to the nodes that supplied the list.
-    by: Vec<ConnectionProbe>,
+    probes: Vec<ConnectionProbe>,
 }
 
 impl LiveNodes {
     /// Returns the nodes that are up. The list is empty if any monitored connection has closed, so that Squid is not
     /// sent to a stopped node before the monitoring thread has noticed.
-    fn nodes(&self) -> Arc<Nodes> {
+    fn nodes(&self) -> Arc<RewriteTargets> {
         let known = self.0.read();
-        if known.by.iter().all(ConnectionProbe::is_open) { known.nodes.clone() } else { Arc::default() }
+        if known.probes.iter().all(ConnectionProbe::is_open) { known.nodes.clone() } else { Arc::default() }
     }
 
-    fn set(&self, nodes: Vec<Node>, by: Vec<ConnectionProbe>) {
-        let known = LiveNodesState { nodes: Arc::new(Nodes::new(nodes)), by };
+    fn set(&self, nodes: Vec<RewriteTarget>, by: Vec<ConnectionProbe>) {
+        let known = LiveNodesState { nodes: Arc::new(RewriteTargets::new(nodes)), probes: by };
         *self.0.write() = known;
     }
 }
@@ -274,10 +274,10 @@ impl NodeMonitor {
         Self { all: wanted.all, nodes: wanted.node.iter().map(|node| (node.clone(), None)).collect() }
     }
 
-    fn poll(&mut self, live: &LiveNodes) {
+    fn poll_nodes(&mut self, live: &LiveNodes) {
         let mut living = BTreeMap::new();
         for (node, session) in &mut self.nodes {
-            let opened = session.take().map_or_else(|| Session::open(node, TIMEOUT), Ok);
+            let opened = session.take().map_or_else(|| Session::open(node, NODE_TIMEOUT), Ok);
             let status = opened.and_then(|mut open| {
                 let status: Status = serde_json::from_value(open.get("/-/api/status")?)?;
                 *session = Some(open);
@@ -306,12 +306,12 @@ impl NodeMonitor {
                 None => std::thread::sleep(wait),
             }
         }
-        self.poll(live);
+        self.poll_nodes(live);
     }
 }
 
 /// Selects nodes from the status of the node at `at`: only that node, or with `all` every node that is up.
-fn select_nodes<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = Node> + 's {
+fn select_nodes<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = RewriteTarget> + 's {
     let living = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
     let is_own = |id: &str| id == status.node.id;
     let wanted = living.filter(move |node| all || is_own(&node.id));
@@ -319,22 +319,22 @@ fn select_nodes<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator
     let is_here = at.starts_with("localhost:") || at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     wanted.map(move |node| {
         let address = if is_own(&node.id) && !is_here { at } else { &node.address };
-        Node { id: node.id.clone(), address: address.to_owned() }
+        RewriteTarget { id: node.id.clone(), address: address.to_owned() }
     })
 }
 
 /// Runs as Squid's `store_id_program` until Squid closes standard input.
-pub(super) fn store_id(wanted: SquidStoreIdArgs) -> anyhow::Result<()> {
+pub(super) fn run_store_id_helper(wanted: SquidStoreIdArgs) -> anyhow::Result<()> {
     let mut names = StoreIdClient { node: wanted.node, session: None, silent_until: None, clock: Clock::system() };
-    serve(|request, out| {
+    serve_helper_requests(|request, out| {
         // A URL that is too long for the node to accept cannot be a package URL.
-        let fits = |line: &Line<'_>| line.url.len() <= Url::LEN_MAX;
+        let fits = |line: &HelperLine<'_>| line.url.len() <= Url::LEN_MAX;
         let urls: Vec<&str> =
             request.iter().map(|line| line.borrowed().filter(fits).map_or("", |line| line.url)).collect();
         let ids = names.store_ids(&urls);
         for (line, id) in request.iter().zip(&ids) {
             let reply = id.as_deref().map_or(HelperResponse::Unchanged, HelperResponse::StoreId);
-            lines::write(out, line.channel(), reply);
+            lines::write_response(out, line.channel(), reply);
         }
     })
 }
@@ -353,7 +353,7 @@ impl StoreIdClient {
         let mut query = String::new();
         let mut request = 0;
         for url in urls {
-            let url = encoded(url);
+            let url = percent_encode(url);
             if request > 0 && query.len() + url.len() >= BATCH_BYTES {
                 ids.extend(self.query(&std::mem::take(&mut query), std::mem::take(&mut request)));
             }
@@ -375,7 +375,7 @@ impl StoreIdClient {
         let again = self.session.take().and_then(|mut session| Some((session.get(&path).ok()?, session)));
         let request = match again {
             Some(answered) => Ok(answered),
-            None => Session::open(&self.node, TIMEOUT).and_then(|mut it| Ok((it.get(&path)?, it))),
+            None => Session::open(&self.node, NODE_TIMEOUT).and_then(|mut it| Ok((it.get(&path)?, it))),
         };
         let ids = request.ok().and_then(|(response, session)| {
             let ids: Vec<Option<String>> = serde_json::from_value(response).ok()?;
@@ -394,18 +394,18 @@ struct HelperRequest {
 }
 
 impl HelperRequest {
-    fn borrowed(&self) -> Option<Line<'_>> {
-        Line::read(&self.line).filter(|_| self.whole)
+    fn borrowed(&self) -> Option<HelperLine<'_>> {
+        HelperLine::parse(&self.line).filter(|_| self.whole)
     }
 
     fn channel(&self) -> Option<&str> {
-        lines::channel(&self.line)
+        lines::channel_id(&self.line)
     }
 }
 
 /// Writes one response line for each line on standard input, until end of file. Lines that arrive together are handled
 /// as one batch.
-fn serve(mut answer: impl FnMut(&[HelperRequest], &mut Vec<u8>)) -> anyhow::Result<()> {
+fn serve_helper_requests(mut answer: impl FnMut(&[HelperRequest], &mut Vec<u8>)) -> anyhow::Result<()> {
     let (mut input, mut output) = (io::stdin().lock(), io::stdout().lock());
     let (mut buffer, mut splitter) = (vec![0; 64 * 1024], LineSplitter::default());
     loop {

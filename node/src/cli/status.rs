@@ -4,7 +4,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use super::screen::{bytes, duration, file_name, percent, truncate};
+use super::screen::{file_name, format_bytes, format_duration, format_percent, truncate};
 use crate::os::clock::Timestamp;
 use crate::server::setup;
 use crate::telemetry::history::TrafficTotals;
@@ -24,48 +24,48 @@ struct Screen {
 }
 
 /// Formats the status, truncating rows to `width` columns.
-pub(super) fn screen(status: &Status, health: &Health, now: Timestamp, width: usize) -> String {
+pub(super) fn format_status(status: &Status, health: &Health, now: Timestamp, width: usize) -> String {
     let node = &status.node;
     let head = format!("{}  imirror {}  http://{}", node.name, node.version, node.address);
-    let mut screen = Screen { text: format!("{head}  up {}\n\n", duration(now.since(node.started))), width };
-    problems(&mut screen, status, health);
+    let mut screen = Screen { text: format!("{head}  up {}\n\n", format_duration(now.since(node.started))), width };
+    add_problems(&mut screen, status, health);
     let is_well = health.degraded.is_empty() && health.unreachable.is_empty();
     if is_well && status.site.history.total.requests == 0 {
         screen.row("next", "To set up a client, run this on it:");
         // Never truncate the setup command, because a partial command is useless.
         screen.text += &format!("    {}\n", setup::command(&node.address));
     }
-    for (name, text) in statistics(status) {
+    for (name, text) in statistics_rows(status) {
         screen.row(name, &text);
     }
     if status.site.nodes.len() > 1 {
-        screen.gap();
-        screen.list("nodes", 4, &status.site.nodes, member);
+        screen.blank_line();
+        screen.list("nodes", 4, &status.site.nodes, format_member);
     }
     if !status.downloads.is_empty() {
-        screen.gap();
-        screen.list("downloads", 3, &status.downloads, download);
+        screen.blank_line();
+        screen.list("downloads", 3, &status.downloads, format_download);
     }
     if !(status.popular.is_empty() && status.repos.is_empty()) {
-        screen.gap();
-        screen.list("popular", 3, &status.popular, popular);
-        screen.list("repos", 3, &status.repos, |repo| repository(repo, now));
+        screen.blank_line();
+        screen.list("popular", 3, &status.popular, format_popular);
+        screen.list("repos", 3, &status.repos, |repo| format_repository(repo, now));
     }
     if !(status.servers.is_empty() && status.clients.is_empty()) {
-        screen.gap();
-        screen.list("servers", 3, &status.servers, saving);
-        screen.list("clients", 3, &status.clients, |client| self::client(client, now));
+        screen.blank_line();
+        screen.list("servers", 3, &status.servers, format_server_savings);
+        screen.list("clients", 3, &status.clients, |client| format_client(client, now));
     }
     if !status.errors.is_empty() {
-        screen.gap();
-        screen.list("errors", 2, &status.errors, |failure| error(failure, now));
+        screen.blank_line();
+        screen.list("errors", 2, &status.errors, |failure| format_failure(failure, now));
     }
     screen.text
 }
 
 /// Adds the node's problems, which come first in the output, followed by advice on how to fix them.
-fn problems(screen: &mut Screen, status: &Status, health: &Health) {
-    let gone = |node: &MissingNode| format!("{} for {}", node.name, duration(Duration::from_secs(node.seconds)));
+fn add_problems(screen: &mut Screen, status: &Status, health: &Health) {
+    let gone = |node: &MissingNode| format!("{} for {}", node.name, format_duration(Duration::from_secs(node.seconds)));
     screen.list("DEGRADED", 4, &health.degraded, Clone::clone);
     screen.list("GONE", 2, &status.site.gone, gone);
     screen.list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
@@ -73,7 +73,7 @@ fn problems(screen: &mut Screen, status: &Status, health: &Health) {
         screen.row("", "Run `imirror doctor` for advice.");
     }
     if !status.refused.is_empty() {
-        let who = counted(status.refused.len() as u64, "client");
+        let who = pluralise(status.refused.len() as u64, "client");
         screen.row("refused", &format!("{who} not in `[clients] allow`. Run `imirror clients` for details."));
     }
     // Sites can share a network, so mention other sites only to a lone node, whose administrator may have forgotten to
@@ -104,29 +104,34 @@ impl Screen {
         }
     }
 
-    fn gap(&mut self) {
+    fn blank_line(&mut self) {
         self.text.push('\n');
     }
 }
 
-fn statistics(status: &Status) -> Vec<(&'static str, String)> {
+fn statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
     let (cache, traffic, history) = (&status.cache, &status.traffic, &status.site.history);
     let filled = (cache.limit_bytes > 0).then(|| cache.bytes as f64 / cache.limit_bytes as f64);
-    let objects = counted(cache.objects, "object");
-    let stored = format!("{objects}, {} of {} ({})", bytes(cache.bytes), bytes(cache.limit_bytes), percent(filled));
+    let objects = pluralise(cache.objects, "object");
+    let stored = format!(
+        "{objects}, {} of {} ({})",
+        format_bytes(cache.bytes),
+        format_bytes(cache.limit_bytes),
+        format_percent(filled)
+    );
     let mut rows = vec![("cached", stored)];
-    rows.extend(cache.shares(bytes).map(|shares| ("", shares)));
+    rows.extend(cache.shares(format_bytes).map(|shares| ("", shares)));
     rows.extend([
         // The savings are those of the whole site, as in the other views.
-        ("saved", saved(history)),
+        ("saved", format_savings(history)),
         (
             "hits today",
             format!(
                 "{} of {}, {} of {} to clients",
-                percent(history.today.hit_ratio()),
-                counted(history.today.hits + history.today.misses, "request"),
-                percent(history.today.byte_hit_ratio()),
-                bytes(history.today.bytes_to_clients)
+                format_percent(history.today.hit_ratio()),
+                pluralise(history.today.hits + history.today.misses, "request"),
+                format_percent(history.today.byte_hit_ratio()),
+                format_bytes(history.today.bytes_to_clients)
             ),
         ),
         (
@@ -134,8 +139,8 @@ fn statistics(status: &Status) -> Vec<(&'static str, String)> {
             format!(
                 "{} ({}): {}, {} from peers, {}, {} stale",
                 traffic.requests,
-                counted(traffic.errors, "error"),
-                counted(traffic.hits, "hit"),
+                pluralise(traffic.errors, "error"),
+                pluralise(traffic.hits, "hit"),
                 traffic.peer_hits,
                 if traffic.misses == 1 { "1 miss".into() } else { format!("{} misses", traffic.misses) },
                 traffic.stale,
@@ -145,17 +150,17 @@ fn statistics(status: &Status) -> Vec<(&'static str, String)> {
             "bytes from",
             format!(
                 "memory {}, disk {}, peers {}, upstream {}",
-                bytes(traffic.bytes_from_memory),
-                bytes(traffic.bytes_from_disk),
-                bytes(traffic.bytes_from_peers),
-                bytes(traffic.bytes_from_upstream)
+                format_bytes(traffic.bytes_from_memory),
+                format_bytes(traffic.bytes_from_disk),
+                format_bytes(traffic.bytes_from_peers),
+                format_bytes(traffic.bytes_from_upstream)
             ),
         ),
     ]);
     let answered = traffic.hits + traffic.peer_hits + traffic.misses + traffic.stale + traffic.errors;
     let others = traffic.requests.saturating_sub(answered);
     if others > 0 {
-        let text = format!("{}: HTTPS tunnels, other content or refused requests", counted(others, "request"));
+        let text = format!("{}: HTTPS tunnels, other content or refused requests", pluralise(others, "request"));
         rows.insert(rows.len() - 1, ("uncached", text));
     }
     let nodes = &status.site.nodes;
@@ -163,52 +168,63 @@ fn statistics(status: &Status) -> Vec<(&'static str, String)> {
         let stored = nodes.iter().map(|node| node.bytes).sum();
         let alive = nodes.iter().filter(|node| node.state == "alive").count();
         let load = nodes.iter().map(|node| node.load).sum::<f64>() / nodes.len() as f64;
-        let text =
-            format!("{alive} of {} nodes up, {} cached, load {}", nodes.len(), bytes(stored), percent(Some(load)));
+        let text = format!(
+            "{alive} of {} nodes up, {} cached, load {}",
+            nodes.len(),
+            format_bytes(stored),
+            format_percent(Some(load))
+        );
         rows.insert(0, ("site", text));
     }
     let prefetcher = &status.helper;
     if prefetcher.enabled || prefetcher.wanted > 0 {
         let left = prefetcher
             .seconds_left
-            .map_or_else(String::new, |left| format!(", {} left", duration(Duration::from_secs(left))));
+            .map_or_else(String::new, |left| format!(", {} left", format_duration(Duration::from_secs(left))));
         let (doing, present, wanted) = (&prefetcher.doing, prefetcher.present, prefetcher.wanted);
         rows.push(("prefetch", format!("{doing}, {present} of {wanted} packages cached{left}")));
     }
     rows
 }
 
-fn saved(history: &PersistentTotals) -> String {
+fn format_savings(history: &PersistentTotals) -> String {
     let (today, total) = (&history.today, &history.total);
-    format!("{} today{}, {} in total", bytes(today.bytes_saved), time(today), bytes(total.bytes_saved))
+    format!(
+        "{} today{}, {} in total",
+        format_bytes(today.bytes_saved),
+        format_time_saved(today),
+        format_bytes(total.bytes_saved)
+    )
 }
 
-fn time(sums: &TrafficTotals) -> String {
+fn format_time_saved(sums: &TrafficTotals) -> String {
     let time = sums.time_saved().filter(|time| time.as_secs() > 0);
-    time.map_or_else(String::new, |time| format!(" ({} of download time)", duration(time)))
+    time.map_or_else(String::new, |time| format!(" ({} of download time)", format_duration(time)))
 }
 
-fn counted(count: u64, one: &str) -> String {
+fn pluralise(count: u64, one: &str) -> String {
     format!("{count} {one}{}", if count == 1 { "" } else { "s" })
 }
 
-fn member(node: &Member) -> String {
-    let (name, stored, load) = (truncate(&node.name, 14), bytes(node.bytes), percent(Some(node.load)));
+fn format_member(node: &Member) -> String {
+    let (name, stored, load) = (truncate(&node.name, 14), format_bytes(node.bytes), format_percent(Some(node.load)));
     format!("{name:<14} {:<8} {stored:>10}  load {load:<5} {}", node.state, node.address)
 }
 
 /// Formats a download. The file name comes last, because the end of the line may be truncated.
-fn download(download: &Download) -> String {
+fn format_download(download: &Download) -> String {
     let done = match download.total.filter(|total| *total > 0) {
-        Some(total) => format!("{} of {}", percent(Some(download.bytes as f64 / total as f64)), bytes(total)),
-        None => bytes(download.bytes),
+        Some(total) => {
+            format!("{} of {}", format_percent(Some(download.bytes as f64 / total as f64)), format_bytes(total))
+        }
+        None => format_bytes(download.bytes),
     };
     let (host, _) = download.origin();
-    let (rate, readers) = (bytes(download.rate), counted(download.readers, "reader"));
+    let (rate, readers) = (format_bytes(download.rate), pluralise(download.readers, "reader"));
     format!("{done}, {rate}/s, {readers}, {host}  {}", file_name(&download.url))
 }
 
-fn popular(popular: &PopularPackage) -> String {
+fn format_popular(popular: &PopularPackage) -> String {
     let copies = match popular.copies {
         // Zero means that the count is unknown, because the package has not been requested since the node started.
         0 => String::new(),
@@ -219,27 +235,33 @@ fn popular(popular: &PopularPackage) -> String {
     format!("{:<34} requested {times}{copies}", truncate(&popular.name, 34))
 }
 
-fn saving(saving: &ServerSavings) -> String {
+fn format_server_savings(saving: &ServerSavings) -> String {
     let saved = (saving.bytes > 0).then(|| saving.bytes_saved as f64 / saving.bytes as f64);
-    format!("{:<34} {:>10}, {} saved", truncate(&saving.name, 34), bytes(saving.bytes), percent(saved))
+    format!("{:<34} {:>10}, {} saved", truncate(&saving.name, 34), format_bytes(saving.bytes), format_percent(saved))
 }
 
-fn client(client: &Client, now: Timestamp) -> String {
-    let seen = format!("{} ago", duration(now.since(client.last_seen)));
-    format!("{:<20} {seen:<16} {:>10}, {} saved", client.name, bytes(client.bytes), bytes(client.bytes_saved))
+fn format_client(client: &Client, now: Timestamp) -> String {
+    let seen = format!("{} ago", format_duration(now.since(client.last_seen)));
+    format!(
+        "{:<20} {seen:<16} {:>10}, {} saved",
+        client.name,
+        format_bytes(client.bytes),
+        format_bytes(client.bytes_saved)
+    )
 }
 
-fn repository(repo: &Repo, now: Timestamp) -> String {
-    let age =
-        repo.published().map_or_else(String::new, |made| format!(", published {} ago", duration(now.since(made))));
+fn format_repository(repo: &Repo, now: Timestamp) -> String {
+    let age = repo
+        .published()
+        .map_or_else(String::new, |made| format!(", published {} ago", format_duration(now.since(made))));
     let known = match repo.roots.is_empty() {
         true => "no metadata yet".to_owned(),
         false if !repo.is_read() => format!("package index not read yet{age}"),
-        false => format!("{}{age}", counted(repo.packages(), "package")),
+        false => format!("{}{age}", pluralise(repo.packages(), "package")),
     };
     let from = match (&repo.metalink, repo.upstreams.as_slice()) {
         (Some(metalink), mirrors) => {
-            format!("  from {} listed by {metalink}", counted(mirrors.len() as u64, "mirror"))
+            format!("  from {} listed by {metalink}", pluralise(mirrors.len() as u64, "mirror"))
         }
         (None, []) => String::new(),
         (None, [only]) => format!("  from {only}"),
@@ -248,9 +270,9 @@ fn repository(repo: &Repo, now: Timestamp) -> String {
     format!("{}  {known}{from}", repo.name)
 }
 
-fn error(failure: &Failure, now: Timestamp) -> String {
-    let ago = duration(now.since(failure.at));
-    format!("{ago} ago, {}  {}: {}", counted(failure.times, "time"), file_name(&failure.what), failure.why)
+fn format_failure(failure: &Failure, now: Timestamp) -> String {
+    let ago = format_duration(now.since(failure.at));
+    format!("{ago} ago, {}  {}: {}", pluralise(failure.times, "time"), file_name(&failure.what), failure.why)
 }
 
 #[cfg(test)]

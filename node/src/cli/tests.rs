@@ -144,11 +144,11 @@ fn flags_override_settings_and_are_reported_as_the_origin() {
         root: "/nonexistent".into(),
     };
     let settings = parse("imirror config --cache-size 7GiB --set listen=[::]:1 --listen [::]:2").unwrap().settings;
-    let loaded = load(&settings, &here).unwrap();
-    let shown = |key: &str| loaded.shown.iter().find(|shown| shown.key == key).unwrap();
+    let loaded = load_config(&settings, &here).unwrap();
+    let shown = |key: &str| loaded.settings.iter().find(|shown| shown.key == key).unwrap();
     assert_eq!(shown("cache_size").value.as_deref(), Some("\"7GiB\""));
     assert_eq!((loaded.config.listen.port(), shown("listen").origin.as_str()), (2, "flag --listen"));
-    let wrong = |line: &str| load(&parse(line).unwrap().settings, &here).unwrap_err();
+    let wrong = |line: &str| load_config(&parse(line).unwrap().settings, &here).unwrap_err();
     assert_eq!(exit_code(&wrong("imirror config --set listen")), 2);
     let error = wrong("imirror config --set lisen=[::]:1");
     assert_eq!(exit_code(&error), 2);
@@ -212,7 +212,7 @@ fn the_nodes_screen() {
     other.state = "draining".into();
     other.round_trip_ms = Some(0.42);
     site.nodes.push(other);
-    insta::assert_snapshot!(screen::nodes(&site), @r##"
+    insta::assert_snapshot!(screen::format_nodes(&site), @r##"
 site b1946ac92492d234
 
 NODE           ADDRESS             STATE     OBJECTS  STORED    LOAD  RTT     ID
@@ -247,7 +247,7 @@ fn the_lookup_screen() {
         said: None,
         popularity: None,
     };
-    insta::assert_snapshot!(screen::lookup(&found, NOW), @r##"
+    insta::assert_snapshot!(screen::format_lookup(&found, NOW), @r##"
 http://lab1/fedora/vim.rpm
 
   cache key http://example.org/fedora/vim.rpm
@@ -274,7 +274,7 @@ http://lab1/fedora/vim.rpm
         verified: Some(true),
     });
     found.popularity = Some(2.6);
-    insta::assert_snapshot!(screen::lookup(&found, NOW), @r##"
+    insta::assert_snapshot!(screen::format_lookup(&found, NOW), @r##"
 http://lab1/fedora/vim.rpm
 
   class     package
@@ -300,7 +300,7 @@ fn the_configuration_screen() {
     let flag = |key: &str, value: &str| ("--set".to_owned(), key.to_owned(), value.to_owned());
     let settings = vec![flag("cache_size", "1GiB"), flag("upstream.proxy", "http://u:geheim@squid:3128")];
     let loaded = config::load(&Overrides { settings, ..Overrides::default() }, &here).unwrap();
-    insta::assert_snapshot!(screen::configuration(&loaded.shown, &loaded), @r##"
+    insta::assert_snapshot!(screen::format_configuration(&loaded.settings, &loaded), @r##"
 # control socket: /nonexistent/run/imirror/control.sock
 name = "lab1"                           # default: the host name
 listen = "[::]:3142"                    # default
@@ -373,10 +373,10 @@ fn verify_results_sizes_and_durations_are_formatted() {
     for (bytes, text) in
         [(0, "0 B"), (1023, "1023 B"), (1024, "1.0 KiB"), (50 << 30, "50.0 GiB"), (u64::MAX, "16.0 EiB")]
     {
-        assert_eq!(screen::bytes(bytes), text);
+        assert_eq!(screen::format_bytes(bytes), text);
     }
     for (seconds, text) in [(0, "0 s"), (61, "1 min 1 s"), (7260, "2 h 1 min"), (180_000, "2 d 2 h")] {
-        assert_eq!(screen::duration(Duration::from_secs(seconds)), text);
+        assert_eq!(screen::format_duration(Duration::from_secs(seconds)), text);
     }
 }
 
@@ -390,14 +390,14 @@ fn the_site_screen() {
     };
     let token = ("--set".to_owned(), "site.token".to_owned(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72".to_owned());
     let loaded = |settings| config::load(&Overrides { settings, ..Overrides::default() }, &here).unwrap();
-    insta::assert_snapshot!(site::screen(&site::show(loaded(vec![token])).unwrap()));
+    insta::assert_snapshot!(site::format_site_info(&site::show_site(loaded(vec![token])).unwrap()));
     let program =
         BinaryInfo { path: "/-/program/imirror-x86_64".into(), machine: "x86_64".into(), sha256: "00ff".into() };
     let line = site::install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
     // Mask the digest in the snapshot, because it changes whenever the script does.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();
     insta::assert_snapshot!(line.replace(digest, "00ff"));
-    insta::assert_snapshot!(site::show(loaded(vec![])).unwrap_err().to_string(), @"this machine does not belong to a site yet. Start the node, or run `imirror site new` or `imirror join TOKEN`.");
+    insta::assert_snapshot!(site::show_site(loaded(vec![])).unwrap_err().to_string(), @"this machine does not belong to a site yet. Start the node, or run `imirror site new` or `imirror join TOKEN`.");
 }
 
 #[test]
@@ -415,7 +415,7 @@ fn lookups_of_each_kind() {
         said: None,
         popularity: None,
     };
-    let other = screen::lookup(&found("other", "passed on"), NOW);
+    let other = screen::format_lookup(&found("other", "passed on"), NOW);
     let mut metadata = found("mutable-metadata", "confirmed by upstream first");
     metadata.stored = Some(StoredObject {
         object: "af1349b9".into(),
@@ -427,7 +427,7 @@ fn lookups_of_each_kind() {
     });
     metadata.said =
         Some(ListedChecksum { root: String::new(), generation: "superseded".into(), digest: None, verified: None });
-    let metadata = screen::lookup(&metadata, NOW);
+    let metadata = screen::format_lookup(&metadata, NOW);
     let mut package = found("package", "fetched from upstream");
     let digest = Some("sha256:00ff".into());
     package.said = Some(ListedChecksum {
@@ -436,7 +436,7 @@ fn lookups_of_each_kind() {
         digest,
         verified: Some(false),
     });
-    let package = screen::lookup(&package, NOW);
+    let package = screen::format_lookup(&package, NOW);
     insta::assert_snapshot!([other, metadata, package].join("\n"));
 }
 
@@ -459,7 +459,7 @@ fn what_people_do_wrong_is_explained() {
         root: "/nonexistent".into(),
     };
     let wrong = |flags: &str| {
-        let error = load(&parse(&format!("imirror config {flags}")).unwrap().settings, &here).unwrap_err();
+        let error = load_config(&parse(&format!("imirror config {flags}")).unwrap().settings, &here).unwrap_err();
         assert_eq!(exit_code(&error), 2, "{flags}");
         format!("{error:#}")
     };
@@ -475,7 +475,7 @@ fn what_people_do_wrong_is_explained() {
 
 #[test]
 fn control_characters_in_output_are_replaced() {
-    assert_eq!(sanitise("a\u{1b}[2Jb\r\n\u{9b}é\n"), "a\u{fffd}[2Jb\u{fffd}\n\u{fffd}é\n");
+    assert_eq!(sanitise_for_terminal("a\u{1b}[2Jb\r\n\u{9b}é\n"), "a\u{fffd}[2Jb\u{fffd}\n\u{fffd}é\n");
 }
 
 #[test]

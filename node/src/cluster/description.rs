@@ -1,5 +1,5 @@
 //! Converts an object's metadata to and from the form in which nodes exchange it. The numeric codes of classes and
-//! algorithms are their positions in `CLASSES` and `ALGORITHMS`, and must never change.
+//! algorithms are their positions in `WIRE_CLASSES` and `WIRE_ALGORITHMS`, and must never change.
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use imirror_protocol::transfer::{self, Description, HEADERS_MAX, HttpHeader};
@@ -9,9 +9,9 @@ use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::family::Class;
 use crate::store::Head;
 
-const CLASSES: [Class; 4] = [Class::Package, Class::ImmutableMetadata, Class::MutableMetadata, Class::Other];
+const WIRE_CLASSES: [Class; 4] = [Class::Package, Class::ImmutableMetadata, Class::MutableMetadata, Class::Other];
 
-const ALGORITHMS: [Algorithm; 7] = [
+const WIRE_ALGORITHMS: [Algorithm; 7] = [
     Algorithm::Md5,
     Algorithm::Sha1,
     Algorithm::Sha256,
@@ -36,15 +36,15 @@ pub fn encode(url: &Url, head: &Head, class: Class, digest: Option<&Digest>) -> 
         head.headers.iter().map(|(name, value)| HttpHeader::new(name.as_str().as_bytes(), value.as_bytes())).collect();
     let headers = headers.filter(|headers| headers.len() <= HEADERS_MAX)?;
     let digest = digest.map(|digest| transfer::Digest {
-        algorithm: number(&ALGORITHMS, digest.algorithm()),
-        bytes: BoundedBytes::of(digest.bytes()),
+        algorithm: wire_number(&WIRE_ALGORITHMS, digest.algorithm()),
+        bytes: BoundedBytes::truncated(digest.bytes()),
     });
     Some(Description {
         status: head.status.as_u16(),
-        headers: BoundedVec::of(headers),
-        class: number(&CLASSES, class),
+        headers: BoundedVec::truncated(headers),
+        class: wire_number(&WIRE_CLASSES, class),
         digest,
-        name: BoundedBytes::of(url.as_str().as_bytes()),
+        name: BoundedBytes::truncated(url.as_str().as_bytes()),
     })
 }
 
@@ -57,10 +57,10 @@ pub fn decode(key: &KeyHash, description: &Description) -> Option<ObjectMetadata
         headers.append(HeaderName::from_bytes(&header.name).ok()?, HeaderValue::from_bytes(&header.value).ok()?);
     }
     let head = Head { status: StatusCode::from_u16(description.status).ok()?, headers };
-    let class = CLASSES.get(usize::from(description.class)).copied().unwrap_or(Class::Other);
+    let class = WIRE_CLASSES.get(usize::from(description.class)).copied().unwrap_or(Class::Other);
     let digest = match &description.digest {
         None => None,
-        Some(digest) => match ALGORITHMS.get(usize::from(digest.algorithm)) {
+        Some(digest) => match WIRE_ALGORITHMS.get(usize::from(digest.algorithm)) {
             Some(algorithm) => Some(Digest::new(*algorithm, &digest.bytes)?),
             None => None,
         },
@@ -69,7 +69,7 @@ pub fn decode(key: &KeyHash, description: &Description) -> Option<ObjectMetadata
     is_selected.then_some(ObjectMetadata { url, head, class, digest })
 }
 
-fn number<T: PartialEq>(all: &[T], one: T) -> u8 {
+fn wire_number<T: PartialEq>(all: &[T], one: T) -> u8 {
     // The fallback is never used, because the lists contain every class and algorithm.
     all.iter().position(|each| *each == one).and_then(|index| u8::try_from(index).ok()).unwrap_or(u8::MAX)
 }
@@ -82,7 +82,7 @@ mod tests {
         Url::parse("http://example.org/a.rpm").unwrap()
     }
 
-    fn understood(description: &Description) -> Option<(Head, Class, Option<Digest>)> {
+    fn decode_parts(description: &Description) -> Option<(Head, Class, Option<Digest>)> {
         let ObjectMetadata { url: encoded, head, class, digest } = decode(&url().key_hash(), description)?;
         assert_eq!(encoded, url());
         Some((head, class, digest))
@@ -101,36 +101,39 @@ mod tests {
         let mut several = head(&[("etag", "\"1\""), ("content-type", "text/plain")]);
         several.headers.append("link", "<a>".parse().unwrap());
         several.headers.append("link", "<b>".parse().unwrap());
-        for (number, class) in CLASSES.into_iter().enumerate() {
-            for (width, algorithm) in ALGORITHMS.into_iter().enumerate() {
+        for (number, class) in WIRE_CLASSES.into_iter().enumerate() {
+            for (width, algorithm) in WIRE_ALGORITHMS.into_iter().enumerate() {
                 let digest = Digest::new(algorithm, &vec![9; algorithm.width()]).unwrap();
                 let encoded = encode(&url(), &several, class, Some(&digest)).unwrap();
                 assert_eq!(
                     (usize::from(encoded.class), encoded.digest.as_ref().map(|d| d.algorithm)),
                     (number, Some(width as u8))
                 );
-                assert_eq!(understood(&encoded), Some((several.clone(), class, Some(digest))));
+                assert_eq!(decode_parts(&encoded), Some((several.clone(), class, Some(digest))));
             }
         }
         let encoded = encode(&url(), &several, Class::Package, None).unwrap();
-        assert_eq!(understood(&encoded), Some((several, Class::Package, None)));
+        assert_eq!(decode_parts(&encoded), Some((several, Class::Package, None)));
     }
 
     #[test]
     fn invalid_description_is_refused_and_unknown_codes_are_tolerated() {
         let encoded = encode(&url(), &head(&[]), Class::Package, None).unwrap();
-        let of = |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: BoundedBytes::of(bytes) };
+        let of = |algorithm, bytes: &[u8]| transfer::Digest { algorithm, bytes: BoundedBytes::truncated(bytes) };
         let wrong = [
             Description { status: 99, ..encoded.clone() },
-            Description { name: BoundedBytes::of(b"http://example.org/b.rpm"), ..encoded.clone() },
-            Description { name: BoundedBytes::of(b"nonsense"), ..encoded.clone() },
-            Description { headers: BoundedVec::of(HttpHeader::new(b"no name", b"")), ..encoded.clone() },
-            Description { headers: BoundedVec::of(HttpHeader::new(b"name", b"two\r\nlines")), ..encoded.clone() },
+            Description { name: BoundedBytes::truncated(b"http://example.org/b.rpm"), ..encoded.clone() },
+            Description { name: BoundedBytes::truncated(b"nonsense"), ..encoded.clone() },
+            Description { headers: BoundedVec::truncated(HttpHeader::new(b"no name", b"")), ..encoded.clone() },
+            Description {
+                headers: BoundedVec::truncated(HttpHeader::new(b"name", b"two\r\nlines")),
+                ..encoded.clone()
+            },
             Description { digest: Some(of(2, &[1; 31])), ..encoded.clone() },
         ];
-        assert!(wrong.iter().all(|wrong| understood(wrong).is_none()));
+        assert!(wrong.iter().all(|wrong| decode_parts(wrong).is_none()));
         let later = Description { class: 200, digest: Some(of(200, &[1; 3])), ..encoded };
-        assert_eq!(understood(&later), Some((head(&[]), Class::Other, None)));
+        assert_eq!(decode_parts(&later), Some((head(&[]), Class::Other, None)));
     }
 
     #[test]

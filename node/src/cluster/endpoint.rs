@@ -59,7 +59,7 @@ pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>)
             buffer >> 10
         );
     }
-    let transport = Arc::new(transport());
+    let transport = Arc::new(transport_config());
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(identity.server.clone())?));
     server.transport_config(transport.clone());
     server.max_incoming(INCOMING_MAX).incoming_buffer_size(16 << 10).incoming_buffer_size_total(2 << 20);
@@ -67,7 +67,7 @@ pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>)
     client.transport_config(transport);
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(PACKET_MAX)?;
-    let ids = ConnectionIds::of(identity);
+    let ids = ConnectionIds::for_identity(identity);
     // Keep the QUIC bit fixed (RFC 9287), because it helps to recognise packets that are not QUIC.
     config.cid_generator(move || Box::new(ids)).grease_quic_bit(false);
     let socket = TokioRuntime.wrap_udp_socket(socket)?;
@@ -77,7 +77,7 @@ pub fn open(identity: &Identity, address: SocketAddr, noise: &Arc<PacketFilter>)
     Ok(endpoint)
 }
 
-fn transport() -> TransportConfig {
+fn transport_config() -> TransportConfig {
     let mut packets = MtuDiscoveryConfig::default();
     packets.upper_bound(PACKET_MAX);
     let mut transport = TransportConfig::default();
@@ -97,7 +97,7 @@ fn transport() -> TransportConfig {
 }
 
 /// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to an IPv4 address.
-pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
+pub(super) fn canonical_address(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(six) if six.ip().to_ipv4_mapped().is_some() => {
             SocketAddr::new(address.ip().to_canonical(), address.port())

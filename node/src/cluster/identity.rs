@@ -80,7 +80,7 @@ impl Identity {
     }
 
     fn new(token: &Token, key: &KeyPair) -> anyhow::Result<Self> {
-        let leaf = leaf_params()?.signed_by(key, &Authority::of(token)?.issuer)?;
+        let leaf = leaf_params()?.signed_by(key, &SiteAuthority::from_token(token)?.issuer)?;
         Self::with_certificate(token, key, leaf.der())
     }
 
@@ -89,7 +89,7 @@ impl Identity {
         let secret = || PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.serialize_der()));
 
         let mut roots = RootCertStore::empty();
-        roots.add(Authority::of(token)?.certificate)?;
+        roots.add(SiteAuthority::from_token(token)?.certificate)?;
         let roots = Arc::new(roots);
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut client = ClientConfig::builder_with_details(provider.clone(), Arc::new(FixedTimeProvider))
@@ -123,26 +123,26 @@ impl TimeProvider for FixedTimeProvider {
 }
 
 /// Returns the node ID for a certificate. The caller must have verified the certificate.
-pub fn node_of(certificate: &CertificateDer<'_>) -> Option<NodeId> {
+pub fn node_id_from_certificate(certificate: &CertificateDer<'_>) -> Option<NodeId> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     Some(NodeId::of_public_key(&parsed.subject_public_key_info()))
 }
 
 /// The site's certificate authority, which is identical on every node.
-struct Authority {
+struct SiteAuthority {
     certificate: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
-    fn of(token: &Token) -> anyhow::Result<Self> {
+impl SiteAuthority {
+    fn from_token(token: &Token) -> anyhow::Result<Self> {
         let mut pkcs8 = PKCS8_OF_SEED.to_vec();
         pkcs8.extend_from_slice(&token.authority_seed());
         let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519)?;
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        describe(&mut params, "imirror site");
+        set_certificate_fields(&mut params, "imirror site");
         let certificate = params.self_signed(&key)?.der().clone();
         Ok(Self { certificate, issuer: Issuer::new(params, key) })
     }
@@ -152,7 +152,7 @@ fn leaf_params() -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()])?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    describe(&mut params, "imirror node");
+    set_certificate_fields(&mut params, "imirror node");
     // Earlier versions validate certificates against their system clock, which can start in 1970.
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
@@ -160,7 +160,7 @@ fn leaf_params() -> anyhow::Result<CertificateParams> {
 }
 
 /// Sets the name, serial number and validity explicitly, because the defaults can differ between versions of `rcgen`.
-fn describe(params: &mut CertificateParams, name: &str) {
+fn set_certificate_fields(params: &mut CertificateParams, name: &str) {
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     params.serial_number = Some(SerialNumber::from(1));
@@ -237,14 +237,14 @@ mod tests {
     impl Identity {
         /// Returns an identity that trusts `site` but presents a certificate signed by `issuer`. If `expired` is set,
         /// the certificate was valid only during 2019.
-        pub(in crate::cluster) fn that_shows(site: &Token, issuer: &Token, expired: bool) -> Self {
+        pub(in crate::cluster) fn presenting_certificate(site: &Token, issuer: &Token, expired: bool) -> Self {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
             let mut params = leaf_params().unwrap();
             if expired {
                 params.not_before = rcgen::date_time_ymd(2019, 1, 1);
                 params.not_after = rcgen::date_time_ymd(2020, 1, 1);
             }
-            let leaf = params.signed_by(&key, &Authority::of(issuer).unwrap().issuer).unwrap();
+            let leaf = params.signed_by(&key, &SiteAuthority::from_token(issuer).unwrap().issuer).unwrap();
             Self::with_certificate(site, &key, leaf.der()).unwrap()
         }
     }
@@ -282,13 +282,14 @@ mod tests {
             }
         }
         assert!(!client.is_handshaking() && !server.is_handshaking());
-        let of = |certificates: Option<&[CertificateDer<'_>]>| node_of(&certificates.unwrap()[0]).unwrap();
+        let of =
+            |certificates: Option<&[CertificateDer<'_>]>| node_id_from_certificate(&certificates.unwrap()[0]).unwrap();
         Ok((of(client.peer_certificates()), of(server.peer_certificates())))
     }
 
     #[test]
     fn authority_derived_from_a_token_is_stable() {
-        let certificate = || Authority::of(&token(7)).unwrap().certificate;
+        let certificate = || SiteAuthority::from_token(&token(7)).unwrap().certificate;
         assert_eq!(certificate(), certificate());
         let golden = "71a129b0e97b11646d6f3727a257918900fcb8bf6281df4800d8f8ca0215121c";
         assert_eq!(blake3::hash(&certificate()).to_hex().as_str(), golden);
@@ -310,7 +311,7 @@ mod tests {
         // This client trusts the server, so only the server's check of the client certificate can fail.
         let anybody = |certificate: Option<&Identity>| {
             let mut roots = RootCertStore::empty();
-            roots.add(Authority::of(&token(1)).unwrap().certificate).unwrap();
+            roots.add(SiteAuthority::from_token(&token(1)).unwrap().certificate).unwrap();
             let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
                 .with_protocol_versions(&[&TLS13])
                 .unwrap()
@@ -335,7 +336,7 @@ mod tests {
             let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
             let mut params = leaf_params().unwrap();
             change(&mut params);
-            let leaf = params.signed_by(&key, &Authority::of(&token).unwrap().issuer).unwrap();
+            let leaf = params.signed_by(&key, &SiteAuthority::from_token(&token).unwrap().issuer).unwrap();
             let shown = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
             handshake(shown.client, sound.server.clone())
         };
@@ -356,7 +357,7 @@ mod tests {
             let mut params = leaf_params().unwrap();
             params.not_before = rcgen::date_time_ymd(first_year, 1, 1);
             params.not_after = rcgen::date_time_ymd(2120, 1, 1);
-            let leaf = params.signed_by(&key, &Authority::of(&token).unwrap().issuer).unwrap();
+            let leaf = params.signed_by(&key, &SiteAuthority::from_token(&token).unwrap().issuer).unwrap();
             let other = Identity::with_certificate(&token, &key, leaf.der()).unwrap();
             let own = identity(&token);
             assert_eq!(handshake(own.client, other.server), Ok((other.node, own.node)));
@@ -374,7 +375,7 @@ mod tests {
         for seconds in [1, 1_800_000_000, 32_000_000_000] {
             let (own, earlier) = (identity(&token), identity(&token));
             let mut roots = RootCertStore::empty();
-            roots.add(Authority::of(&token).unwrap().certificate).unwrap();
+            roots.add(SiteAuthority::from_token(&token).unwrap().certificate).unwrap();
             let provider = Arc::new(rustls::crypto::ring::default_provider());
             let mut client = ClientConfig::builder_with_details(provider, Arc::new(Clock(seconds)))
                 .with_protocol_versions(&[&TLS13])

@@ -1,9 +1,9 @@
 //! Establishes QUIC connections with other nodes and carries their traffic.
 //!
-//! Each side opens one control stream, which starts with the byte `CONTROL` and then carries frames. A peer counts as
-//! connected only once its control stream has arrived, because until then the handshake can still fail on the peer's
-//! side. Messages that tolerate loss are sent as datagrams. Each request opens a bidirectional stream, whose first byte
-//! identifies the kind of request.
+//! Each side opens one control stream, which starts with the byte `CONTROL_STREAM` and then carries frames. A peer
+//! counts as connected only once its control stream has arrived, because until then the handshake can still fail on the
+//! peer's side. Messages that tolerate loss are sent as datagrams. Each request opens a bidirectional stream, whose
+//! first byte identifies the kind of request.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -21,16 +21,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::identity::{SERVER_NAME, node_of};
+use super::identity::{SERVER_NAME, node_id_from_certificate};
 
 /// The first byte of a control stream.
-const CONTROL: u8 = 1;
+const CONTROL_STREAM: u8 = 1;
 
 /// The first byte of a stream that requests an object.
-const REQUEST: u8 = 2;
+const REQUEST_STREAM: u8 = 2;
 
 /// The first byte of a stream that requests a report about the peer.
-const REPORT: u8 = 3;
+const REPORT_STREAM: u8 = 3;
 
 /// Timeout for the handshake, from the first packet to the arrival of the peer's control stream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,10 +39,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An unused connection is closed after one to two times this interval.
-const LINGER: Duration = Duration::from_secs(5);
+const LINGER_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum number of frames queued for one peer. The connection is closed if the queue overflows.
-const FRAMES_WAITING: usize = 1024;
+const QUEUED_FRAMES_MAX: usize = 1024;
 
 /// The priority of the control stream, which takes precedence over object transfers.
 const CONTROL_PRIORITY: i32 = 10;
@@ -57,11 +57,11 @@ pub(super) struct Link {
     pub(super) id: ConnectionId,
     connection: Connection,
     frames: mpsc::Sender<Vec<u8>>,
-    in_use: InUse,
+    in_use: LinkUseGuard,
 }
 
 /// A reference count held by every user of a connection.
-type InUse = Arc<()>;
+type LinkUseGuard = Arc<()>;
 
 /// A connection that has just completed its handshake.
 pub(super) struct NewConnection {
@@ -72,14 +72,14 @@ pub(super) struct NewConnection {
 
 /// The purpose of a stream that a peer opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Request {
+pub(super) enum StreamKind {
     Object,
     /// A request for a report about this node, to be shown to a user.
     Report,
 }
 
 /// An event on a connection with a peer.
-pub(super) enum Event {
+pub(super) enum LinkEvent {
     Frame(Vec<u8>),
     /// The peer sent an invalid frame header, so its control stream is unusable.
     Garbled,
@@ -108,42 +108,46 @@ pub(super) async fn accept(incoming: quinn::Incoming) -> anyhow::Result<NewConne
 /// Returns whether a connection failed because the two certificates belong to different sites. The side that detects
 /// the mismatch sends a TLS alert, which QUIC maps to a range of error codes (RFC 9001, section 4.8).
 pub(super) fn is_site_mismatch(error: &anyhow::Error) -> bool {
-    const ALERTS: std::ops::Range<u64> = 0x100..0x200;
+    const TLS_ALERT_CODES: std::ops::Range<u64> = 0x100..0x200;
     let code = match error.chain().find_map(|cause| cause.downcast_ref::<ConnectionError>()) {
         Some(ConnectionError::TransportError(error)) => error.code,
         Some(ConnectionError::ConnectionClosed(close)) => close.error_code,
         _ => return false,
     };
-    ALERTS.contains(&u64::from(code))
+    TLS_ALERT_CODES.contains(&u64::from(code))
 }
 
 async fn open_control_stream(connection: Connection) -> anyhow::Result<NewConnection> {
     let certificates = connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
-    let peer = certificates.and_then(|chain| node_of(chain.first()?));
+    let peer = certificates.and_then(|chain| node_id_from_certificate(chain.first()?));
     let peer = peer.ok_or_else(|| anyhow::anyhow!("the peer presented no certificate"))?;
     let mut send = connection.open_uni().await?;
     send.set_priority(CONTROL_PRIORITY)?;
-    send.write_all(&[CONTROL]).await?;
+    send.write_all(&[CONTROL_STREAM]).await?;
     let mut receive = connection.accept_uni().await?;
-    anyhow::ensure!(receive.read_u8().await? == CONTROL, "the peer's first stream is not a control stream");
+    anyhow::ensure!(receive.read_u8().await? == CONTROL_STREAM, "the peer's first stream is not a control stream");
     Ok(NewConnection { peer, connection, control: (send, receive) })
 }
 
 impl NewConnection {
     /// Returns the link and the future that runs it. The caller must poll the future, which completes when the
     /// connection has closed. `tell` receives the peer's events in order.
-    pub(super) fn link(self, id: ConnectionId, tell: impl Fn(Event) + Sync) -> (Link, impl Future<Output = ()>) {
-        let (frames, waiting) = mpsc::channel(FRAMES_WAITING);
-        let in_use = InUse::default();
+    pub(super) fn into_link(
+        self,
+        id: ConnectionId,
+        tell: impl Fn(LinkEvent) + Sync,
+    ) -> (Link, impl Future<Output = ()>) {
+        let (frames, waiting) = mpsc::channel(QUEUED_FRAMES_MAX);
+        let in_use = LinkUseGuard::default();
         let users = in_use.clone();
         let connection = self.connection.clone();
         let (send, receive) = self.control;
         let work = async move {
             tokio::select! {
-                () = write(send, waiting) => {}
+                () = write_frames(send, waiting) => {}
                 () = wait_until_unused(&users) => {}
-                () = read(receive, &tell) => {}
-                _ = datagrams(&connection, &tell) => {}
+                () = read_frames(receive, &tell) => {}
+                _ = receive_datagrams(&connection, &tell) => {}
                 _ = accept_requests(&connection, &users, &tell) => {}
                 _ = connection.closed() => {}
             }
@@ -198,18 +202,18 @@ impl Link {
     /// # Errors
     ///
     /// Fails if the connection has closed or has too many requests in progress.
-    pub(super) async fn open(&self, request: Request) -> io::Result<PeerStream> {
+    pub(super) async fn open_stream(&self, request: StreamKind) -> io::Result<PeerStream> {
         let (mut send, receive) = timeout(FIRST_BYTE_TIMEOUT, self.connection.open_bi()).await??;
         let kind = match request {
-            Request::Object => REQUEST,
-            Request::Report => REPORT,
+            StreamKind::Object => REQUEST_STREAM,
+            StreamKind::Report => REPORT_STREAM,
         };
         send.write_all(&[kind]).await?;
         Ok(PeerStream { send, receive, _in_use: self.in_use.clone() })
     }
 }
 
-async fn write(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>>) {
+async fn write_frames(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>>) {
     while let Some(frame) = frames.recv().await {
         if stream.write_all(&frame).await.is_err() {
             return;
@@ -220,18 +224,18 @@ async fn write(mut stream: SendStream, mut frames: mpsc::Receiver<Vec<u8>>) {
     std::future::pending().await
 }
 
-async fn read(mut stream: RecvStream, tell: &impl Fn(Event)) {
+async fn read_frames(mut stream: RecvStream, tell: &impl Fn(LinkEvent)) {
     let mut bytes = Vec::with_capacity(4096);
     loop {
         // The header gives the frame length, which is checked against its limit before any memory is allocated.
         let header = match Message::header(&bytes) {
             Ok(header) => header,
-            Err(_) => return tell(Event::Garbled),
+            Err(_) => return tell(LinkEvent::Garbled),
         };
         let wanted = match header {
             Some(header) if bytes.len() >= header.head + header.body => {
                 let rest = bytes.split_off(header.head + header.body);
-                tell(Event::Frame(std::mem::replace(&mut bytes, rest)));
+                tell(LinkEvent::Frame(std::mem::replace(&mut bytes, rest)));
                 continue;
             }
             Some(header) => header.head + header.body - bytes.len(),
@@ -245,28 +249,28 @@ async fn read(mut stream: RecvStream, tell: &impl Fn(Event)) {
     }
 }
 
-async fn datagrams(connection: &Connection, tell: &impl Fn(Event)) -> Option<()> {
+async fn receive_datagrams(connection: &Connection, tell: &impl Fn(LinkEvent)) -> Option<()> {
     loop {
-        tell(Event::Frame(connection.read_datagram().await.ok()?.to_vec()));
+        tell(LinkEvent::Frame(connection.read_datagram().await.ok()?.to_vec()));
     }
 }
 
-/// Completes when only the caller has held the connection for [`LINGER`].
-async fn wait_until_unused(in_use: &InUse) {
+/// Completes when only the caller has held the connection for [`LINGER_TIME`].
+async fn wait_until_unused(in_use: &LinkUseGuard) {
     let mut idle = false;
     while !idle || Arc::strong_count(in_use) > 1 {
         idle = Arc::strong_count(in_use) == 1;
-        tokio::time::sleep(LINGER).await;
+        tokio::time::sleep(LINGER_TIME).await;
     }
 }
 
 /// Accepts the peer's streams. Request streams are passed to `tell`; this version has no use for other streams.
-async fn accept_requests(connection: &Connection, in_use: &InUse, tell: &impl Fn(Event)) -> Option<()> {
+async fn accept_requests(connection: &Connection, in_use: &LinkUseGuard, tell: &impl Fn(LinkEvent)) -> Option<()> {
     loop {
         tokio::select! {
             opened = connection.accept_bi() => {
                 let (send, receive) = opened.ok()?;
-                tell(Event::Request(PeerStream { send, receive, _in_use: in_use.clone() }));
+                tell(LinkEvent::Request(PeerStream { send, receive, _in_use: in_use.clone() }));
             }
             // Dropping the stream tells the peer that it will not be read.
             opened = connection.accept_uni() => drop(opened.ok()?),
@@ -279,22 +283,22 @@ async fn accept_requests(connection: &Connection, in_use: &InUse, tell: &impl Fn
 pub struct PeerStream {
     send: SendStream,
     receive: RecvStream,
-    _in_use: InUse,
+    _in_use: LinkUseGuard,
 }
 
 impl PeerStream {
     /// Reads the request kind from the first byte. Returns `None` for an unknown kind, an error or a timeout.
-    pub(super) async fn request(&mut self) -> Option<Request> {
+    pub(super) async fn request(&mut self) -> Option<StreamKind> {
         match timeout(FIRST_BYTE_TIMEOUT, self.receive.read_u8()).await {
-            Ok(Ok(REQUEST)) => Some(Request::Object),
-            Ok(Ok(REPORT)) => Some(Request::Report),
+            Ok(Ok(REQUEST_STREAM)) => Some(StreamKind::Object),
+            Ok(Ok(REPORT_STREAM)) => Some(StreamKind::Report),
             _ => None,
         }
     }
 
     /// Waits until the peer has received all data or has stopped reading. If the peer stops, resets the stream so that
     /// the buffered data, up to a full stream window, is not sent. Merely dropping the stream would not do that.
-    pub async fn sent(mut self) {
+    pub async fn wait_until_sent(mut self) {
         // An error means that the stream was already finished or reset.
         let _ = self.send.finish();
         if let Ok(Some(why)) = self.send.stopped().await {

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, UdpPoller};
 
-use super::endpoint::canonical;
+use super::endpoint::canonical_address;
 use super::identity::Identity;
 use crate::os::entropy;
 
@@ -32,7 +32,7 @@ const RANDOM_LEN: usize = 4;
 const NODES_MAX: usize = 4096;
 
 /// The accepted QUIC versions: version 1, and zero, which marks version negotiation (RFC 9000, section 17.2.1).
-const VERSIONS: [[u8; 4]; 2] = [[0, 0, 0, 1], [0; 4]];
+const QUIC_VERSIONS: [[u8; 4]; 2] = [[0, 0, 0, 1], [0; 4]];
 
 /// Generates connection IDs and recognises the ones that this node generated.
 #[derive(Clone, Copy)]
@@ -41,12 +41,12 @@ pub(super) struct ConnectionIds {
 }
 
 impl ConnectionIds {
-    pub(super) fn of(identity: &Identity) -> Self {
+    pub(super) fn for_identity(identity: &Identity) -> Self {
         let material = [&identity.node.0[..], identity.site.to_string().as_bytes()].concat();
         Self { key: blake3::derive_key("imirror 2026-11 identifiers of connections", &material) }
     }
 
-    fn made(&self, random: [u8; RANDOM_LEN]) -> [u8; ID_LEN] {
+    fn build_id(&self, random: [u8; RANDOM_LEN]) -> [u8; ID_LEN] {
         let mut id = [0; ID_LEN];
         id[..RANDOM_LEN].copy_from_slice(&random);
         id[RANDOM_LEN..].copy_from_slice(&blake3::keyed_hash(&self.key, &random).as_bytes()[..ID_LEN - RANDOM_LEN]);
@@ -55,12 +55,12 @@ impl ConnectionIds {
 
     /// Returns whether `packet` can belong to a connection of this node or start a new one.
     fn may_be_from_node(&self, packet: &[u8]) -> bool {
-        const FIXED: u8 = 0x40;
+        const QUIC_FIXED_BIT: u8 = 0x40;
         match packet {
-            [first, version @ ..] if first & 0x80 != 0 => VERSIONS.iter().any(|known| version.starts_with(known)),
-            [first, rest @ ..] if first & FIXED != 0 => rest.first_chunk::<ID_LEN>().is_some_and(|id| {
+            [first, version @ ..] if first & 0x80 != 0 => QUIC_VERSIONS.iter().any(|known| version.starts_with(known)),
+            [first, rest @ ..] if first & QUIC_FIXED_BIT != 0 => rest.first_chunk::<ID_LEN>().is_some_and(|id| {
                 let random = id.first_chunk::<RANDOM_LEN>();
-                random.is_some_and(|random| self.made(*random) == *id)
+                random.is_some_and(|random| self.build_id(*random) == *id)
             }),
             _ => false,
         }
@@ -71,7 +71,7 @@ impl ConnectionIdGenerator for ConnectionIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let mut random = [0; RANDOM_LEN];
         random.copy_from_slice(&entropy::random_bytes()[..RANDOM_LEN]);
-        ConnectionId::new(&self.made(random))
+        ConnectionId::new(&self.build_id(random))
     }
 
     fn cid_len(&self) -> usize {
@@ -98,14 +98,14 @@ impl PacketFilter {
 
     /// Exempts the address of a connected node from filtering.
     pub(super) fn allow(&self, node: SocketAddr) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.lock_nodes();
         if nodes.len() < NODES_MAX {
             nodes.insert(node);
         }
     }
 
     fn should_drop(&self, from: SocketAddr) -> bool {
-        if self.nodes().contains(&canonical(from)) {
+        if self.lock_nodes().contains(&canonical_address(from)) {
             return false;
         }
         if self.packets.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -116,7 +116,7 @@ impl PacketFilter {
         true
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
+    fn lock_nodes(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
         self.nodes.lock()
     }
 }

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use imirror_protocol::token::{SiteId, Token};
-use imirror_protocol::{Cluster, Config, Incarnation, Input, Instant, Key, NodeId, Outcome, Plan, Status};
+use imirror_protocol::{Cluster, Config, FetchPlan, Incarnation, Input, Instant, Key, NodeId, RequestOutcome, Status};
 use parking_lot::{Mutex, MutexGuard};
 use quinn::Endpoint;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
@@ -26,7 +26,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use super::discovery::{Announcement, Discovery, DiscoveryOptions, Neighbour, own_addresses};
 use super::endpoint;
 use super::identity::Identity;
-use super::links::{Link, PeerStream, Request};
+use super::links::{Link, PeerStream, StreamKind};
 use super::packet_filter::PacketFilter;
 use crate::content::KeyHash;
 use crate::os::clock::Clock;
@@ -38,14 +38,14 @@ use driver::BackgroundJob;
 use leases::RevalidationResult;
 use warnings::PeerWarning;
 
-pub use demand::{Popular, Tally};
-pub use host::{Host, Load};
+pub use demand::{Popular, RequestTally};
+pub use host::{Load, SiteHost};
 pub use leases::{DownloadLease, FreshnessOutcome, LeaseOutcome, RevalidationLease};
 pub use purge::{PurgeOrder, PurgeResult};
 
 /// A node's settings for the site.
 #[derive(Debug, Clone)]
-pub struct Profile {
+pub struct NodeProfile {
     pub name: String,
     /// The listen address. Clients use TCP, and peers use UDP on the same port.
     pub listen: SocketAddr,
@@ -55,7 +55,7 @@ pub struct Profile {
 
 /// Counters of cluster traffic since the node started.
 #[derive(Debug, Default)]
-struct Counters {
+struct SiteCounters {
     handshakes_refused: AtomicU64,
     frames_received: AtomicU64,
     frames_sent: AtomicU64,
@@ -64,20 +64,20 @@ struct Counters {
 
 /// A handle to this node's membership in the site. It is cheap to clone.
 #[derive(Clone)]
-pub struct Site(Arc<Inner>);
+pub struct Site(Arc<SiteInner>);
 
-struct Inner {
+struct SiteInner {
     own: NodeId,
     announcement: Announcement,
     discovery: Mutex<Option<Discovery>>,
     /// `None` if UDP is not available, in which case the node has no peers.
     endpoint: Option<Endpoint>,
     origin: tokio::time::Instant,
-    state: Mutex<State>,
+    state: Mutex<SiteState>,
     /// Wakes the driver when the state machine's deadline moves earlier.
     sooner: Notify,
     /// The tallies collected by `requested`. They are batched so that a cache hit does not wake the state machine.
-    requests: Mutex<Vec<Arc<Tally>>>,
+    requests: Mutex<Vec<Arc<RequestTally>>>,
     /// The most recently requested object for each package name. Lock this before `state`.
     latest: Mutex<BTreeMap<Arc<str>, Key>>,
     jobs: mpsc::UnboundedSender<BackgroundJob>,
@@ -88,14 +88,14 @@ struct Inner {
     /// The address at which each member was last connected. Lock this before `state`.
     met: Mutex<BTreeMap<NodeId, SocketAddr>>,
     warnings: Mutex<BTreeMap<PeerWarning, tokio::time::Instant>>,
-    counters: Counters,
+    counters: SiteCounters,
     packet_filter: Arc<PacketFilter>,
     alone: AtomicBool,
     changes: watch::Sender<u64>,
-    host: OnceLock<Arc<dyn Host>>,
+    host: OnceLock<Arc<dyn SiteHost>>,
 }
 
-struct State {
+struct SiteState {
     cluster: Cluster,
     links: BTreeMap<NodeId, Vec<Link>>,
     lease_requests: BTreeMap<Key, Vec<oneshot::Sender<Option<NodeId>>>>,
@@ -109,7 +109,7 @@ struct State {
 
 impl Site {
     /// Opens the QUIC endpoint. The node contacts no peers until [`Self::start`] is called. Requires a Tokio runtime.
-    pub fn open(identity: &Identity, profile: Profile, clock: &Clock) -> Self {
+    pub fn open(identity: &Identity, profile: NodeProfile, clock: &Clock) -> Self {
         let noise = Arc::default();
         let endpoint = endpoint::open(identity, profile.listen, &noise)
             .inspect_err(|error| tracing::error!("{error:#}; this node serves clients without peers"))
@@ -121,7 +121,7 @@ impl Site {
             copies_max: profile.copies_max,
             ..Config::default()
         };
-        let [seed, _] = halves(entropy::random_bytes());
+        let [seed, _] = split_into_u64s(entropy::random_bytes());
         let incarnation = Incarnation(clock.now().0);
         let cluster = Cluster::new(config, identity.node, incarnation, seed, Instant::default());
         let (listen, client_port) = (profile.listen, Some(profile.listen.port()));
@@ -141,7 +141,7 @@ impl Site {
 
     fn new(announcement: Announcement, endpoint: Option<Endpoint>, noise: Arc<PacketFilter>, cluster: Cluster) -> Self {
         let (jobs, waiting_errands) = mpsc::unbounded_channel();
-        let state = State {
+        let state = SiteState {
             planned: cluster.poll_deadline(),
             cluster,
             links: BTreeMap::new(),
@@ -151,7 +151,7 @@ impl Site {
             orders: BTreeMap::new(),
             left: BTreeSet::new(),
         };
-        Self(Arc::new(Inner {
+        Self(Arc::new(SiteInner {
             own: announcement.node,
             announcement,
             discovery: Mutex::default(),
@@ -167,7 +167,7 @@ impl Site {
             handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
             met: Mutex::default(),
             warnings: Mutex::default(),
-            counters: Counters::default(),
+            counters: SiteCounters::default(),
             packet_filter: noise,
             alone: AtomicBool::new(true),
             changes: watch::Sender::new(0),
@@ -176,26 +176,26 @@ impl Site {
     }
 
     /// Starts the driver and discovery, and begins to accept connections from peers.
-    pub fn start(&self, host: Arc<dyn Host>, wanted: DiscoveryOptions) {
+    pub fn start(&self, host: Arc<dyn SiteHost>, wanted: DiscoveryOptions) {
         let jobs = self.0.waiting_errands.lock().take();
         let Some(jobs) = jobs else { return };
         let _ = self.0.host.set(host.clone());
-        tasks::spawn("site", self.clone().drive(jobs, host.clone()));
+        tasks::spawn("site", self.clone().run_driver(jobs, host.clone()));
         if let Some(endpoint) = self.0.endpoint.clone() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), wanted);
             tasks::spawn("look around", self.clone().poll_environment(host, discovery.addresses(), candidates));
-            *self.0.discovery() = Some(discovery);
+            *self.0.lock_discovery() = Some(discovery);
             tasks::spawn("peers", self.clone().accept(endpoint));
         }
     }
 
     /// Returns this node's ID.
-    pub fn own(&self) -> NodeId {
+    pub fn own_node_id(&self) -> NodeId {
         self.0.own
     }
 
     /// Returns the ID of this node's site.
-    pub fn id(&self) -> SiteId {
+    pub fn site_id(&self) -> SiteId {
         self.0.announcement.site
     }
 
@@ -205,7 +205,7 @@ impl Site {
     }
 
     pub fn counts(&self) -> SiteCounts {
-        let Counters { handshakes_refused, frames_received, frames_sent, misbehaved } = &self.0.counters;
+        let SiteCounters { handshakes_refused, frames_received, frames_sent, misbehaved } = &self.0.counters;
         let [handshakes_refused, frames_received, frames_sent, misbehaved] =
             [handshakes_refused, frames_received, frames_sent, misbehaved].map(|count| count.load(Ordering::Relaxed));
         let noise = self.0.packet_filter.packets();
@@ -214,42 +214,42 @@ impl Site {
 
     /// Returns this node's view of the site.
     pub fn status(&self) -> Status {
-        self.0.state().cluster.status()
+        self.0.lock_state().cluster.status()
     }
 
     /// Returns whether `node` announced its shutdown, in which case it should not be reported as missing.
     pub fn has_left(&self, node: NodeId) -> bool {
-        self.0.state().left.contains(&node)
+        self.0.lock_state().left.contains(&node)
     }
 
     /// Returns the nodes of other sites on the local network.
     pub fn neighbours(&self) -> Vec<Neighbour> {
-        self.0.discovery().as_ref().map_or_else(Vec::new, Discovery::neighbours)
+        self.0.lock_discovery().as_ref().map_or_else(Vec::new, Discovery::neighbours)
     }
 
     /// Returns a counter that changes whenever a node joins or leaves.
-    pub fn changes(&self) -> watch::Receiver<u64> {
+    pub fn subscribe_to_changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
     /// Returns the round-trip time to `peer`, if it is connected.
     pub fn round_trip(&self, peer: NodeId) -> Option<Duration> {
-        self.0.state().links.get(&peer).and_then(|links| links.last()).map(Link::round_trip)
+        self.0.lock_state().links.get(&peer).and_then(|links| links.last()).map(Link::round_trip)
     }
 
     /// Returns a node's display name, or its ID if it has not sent a name.
     pub fn name_of(&self, node: NodeId) -> String {
-        self.0.state().cluster.name_of(node).map_or_else(|| node.to_string(), sanitise_name)
+        self.0.lock_state().cluster.name_of(node).map_or_else(|| node.to_string(), sanitise_name)
     }
 
     /// Returns the nodes for a mirror list served to a client. See [`Cluster::nodes_by_load`].
     pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
-        self.0.state().cluster.nodes_by_load(client)
+        self.0.lock_state().cluster.nodes_by_load(client)
     }
 
     /// Returns the nodes for a client that is being set up. See [`Cluster::nodes_for_new_client`].
     pub fn nodes_for_new_client(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
-        self.0.state().cluster.nodes_for_new_client(client)
+        self.0.lock_state().cluster.nodes_for_new_client(client)
     }
 
     /// Returns whether this node has no peers, in which case queries to the site can be skipped.
@@ -258,10 +258,10 @@ impl Site {
     }
 
     /// Returns the peers that probably have `key`, best first.
-    pub fn plan(&self, key: &KeyHash) -> Plan {
+    pub fn plan_fetch(&self, key: &KeyHash) -> FetchPlan {
         match self.is_alone() {
-            true => Plan::default(),
-            false => self.0.state().cluster.plan(of(key)),
+            true => FetchPlan::default(),
+            false => self.0.lock_state().cluster.plan_fetch(protocol_key(key)),
         }
     }
 
@@ -270,67 +270,67 @@ impl Site {
     /// # Errors
     ///
     /// Fails if the peer is not connected or no stream can be opened.
-    pub async fn stream(&self, peer: NodeId) -> std::io::Result<PeerStream> {
-        self.open_stream(peer, Request::Object).await
+    pub async fn open_request_stream(&self, peer: NodeId) -> std::io::Result<PeerStream> {
+        self.open_stream(peer, StreamKind::Object).await
     }
 
-    async fn open_stream(&self, peer: NodeId, request: Request) -> std::io::Result<PeerStream> {
-        let link = self.0.state().links.get(&peer).and_then(|links| links.last().cloned());
-        link.ok_or(std::io::ErrorKind::NotConnected)?.open(request).await
+    async fn open_stream(&self, peer: NodeId, request: StreamKind) -> std::io::Result<PeerStream> {
+        let link = self.0.lock_state().links.get(&peer).and_then(|links| links.last().cloned());
+        link.ok_or(std::io::ErrorKind::NotConnected)?.open_stream(request).await
     }
 
     /// Records the start of an object request to `peer`. Call [`Self::request_finished`] when the request ends.
     pub fn request_started(&self, peer: NodeId) {
-        self.0.feed(Input::RequestStarted(peer));
+        self.0.handle_input(Input::RequestStarted(peer));
     }
 
-    pub fn request_finished(&self, peer: NodeId, outcome: Outcome) {
-        self.0.feed(Input::RequestFinished { peer, outcome });
+    pub fn request_finished(&self, peer: NodeId, outcome: RequestOutcome) {
+        self.0.handle_input(Input::RequestFinished { peer, outcome });
     }
 
     /// Returns whether this node is the coordinator for `key`.
     pub fn is_coordinator_for(&self, key: &KeyHash) -> bool {
-        self.0.state().cluster.coordinator_for(of(key)) == self.0.own
+        self.0.lock_state().cluster.coordinator_for(protocol_key(key)) == self.0.own
     }
 
     /// Reports that `key` was added to or removed from the cache.
     pub fn set_cached(&self, key: &KeyHash, stored: bool) {
-        self.0.feed(if stored { Input::Stored(of(key)) } else { Input::Removed(of(key)) });
+        self.0.handle_input(if stored { Input::Stored(protocol_key(key)) } else { Input::Removed(protocol_key(key)) });
     }
 
     /// Returns whether `key` is in the inventory that this node advertises.
-    pub fn has(&self, key: &KeyHash) -> bool {
-        self.0.state().cluster.holds(of(key))
+    pub fn peer_has(&self, key: &KeyHash) -> bool {
+        self.0.lock_state().cluster.holds(protocol_key(key))
     }
 
     /// Returns how many other nodes probably have `key`.
     pub fn copies_elsewhere(&self, key: &KeyHash) -> usize {
-        if self.is_alone() { 0 } else { self.0.state().cluster.copies_elsewhere(of(key)) }
+        if self.is_alone() { 0 } else { self.0.lock_state().cluster.copies_elsewhere(protocol_key(key)) }
     }
 
     /// See [`Cluster::is_spare`].
     pub fn is_spare(&self, key: &KeyHash) -> bool {
-        !self.is_alone() && self.0.state().cluster.is_spare(of(key))
+        !self.is_alone() && self.0.lock_state().cluster.is_spare(protocol_key(key))
     }
 
     /// Starts or cancels a drain. A draining node gets no new work but continues to serve requests.
     pub fn drain(&self, draining: bool) {
-        self.0.feed(Input::Drain(draining));
+        self.0.handle_input(Input::Drain(draining));
     }
 
     /// Offers `key` to the other nodes during a drain, and returns the node that took it. Returns `None` if no node can
     /// take it or other copies already exist. At most 64 offers can be open at once.
-    pub async fn offer(&self, key: &KeyHash) -> Option<NodeId> {
+    pub async fn offer_object(&self, key: &KeyHash) -> Option<NodeId> {
         let (response, answered) = oneshot::channel();
-        self.0.state().offers.insert(of(key), response);
-        self.0.feed(Input::Offer(of(key)));
+        self.0.lock_state().offers.insert(protocol_key(key), response);
+        self.0.handle_input(Input::Offer(protocol_key(key)));
         answered.await.ok().flatten()
     }
 
     /// Announces this node's shutdown to all peers and closes all connections.
     pub async fn leave(&self) {
-        let discovery = self.0.discovery().take();
-        self.0.feed(Input::Leave);
+        let discovery = self.0.lock_discovery().take();
+        self.0.handle_input(Input::Leave);
         if let Some(discovery) = discovery {
             discovery.leave().await;
         }
@@ -343,16 +343,16 @@ impl Site {
     }
 }
 
-impl Inner {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl SiteInner {
+    fn lock_state(&self) -> MutexGuard<'_, SiteState> {
         self.state.lock()
     }
 
-    fn discovery(&self) -> MutexGuard<'_, Option<Discovery>> {
+    fn lock_discovery(&self) -> MutexGuard<'_, Option<Discovery>> {
         self.discovery.lock()
     }
 
-    fn latest(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Key>> {
+    fn lock_latest(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Key>> {
         self.latest.lock()
     }
 
@@ -373,11 +373,11 @@ pub(super) fn sanitise_name(name: &str) -> String {
     name.chars().map(|c| if is_plain(c) { c } else { '_' }).collect()
 }
 
-fn of(key: &KeyHash) -> Key {
+fn protocol_key(key: &KeyHash) -> Key {
     Key(key.0)
 }
 
-fn halves(bytes: [u8; 16]) -> [u64; 2] {
+fn split_into_u64s(bytes: [u8; 16]) -> [u64; 2] {
     let whole = u128::from_le_bytes(bytes);
     [whole as u64, (whole >> 64) as u64]
 }

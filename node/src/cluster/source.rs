@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use imirror_protocol::transfer::{FinishedObject, GrowingObject, Span, Want};
-use imirror_protocol::{Key, NodeId, Outcome};
+use imirror_protocol::transfer::{FinishedObject, PartialObjectInfo, RequestedPart, Span};
+use imirror_protocol::{Key, NodeId, RequestOutcome};
 use tokio::time::{Instant, timeout};
 
 use super::description::{ObjectMetadata, decode};
 use super::links::PeerStream;
 use super::site::Site;
 use super::transfer::{
-    self, FinishedTransfer, GrowingTransfer, KnownContent, ObjectRequest, PeerResponse, TransferError,
+    self, FinishedTransfer, KnownContent, ObjectRequest, PartialTransfer, PeerResponse, TransferError,
     TransferErrorKind, TransferTimeouts,
 };
 use crate::content::KeyHash;
 use crate::fault::Fault;
-use crate::os::rate::Limiter;
+use crate::os::rate::RateLimiter;
 use crate::store::{GroupList, ObjectId};
 
 /// The longest wait for a peer that keeps signalling that it is itself waiting for data.
@@ -31,8 +31,8 @@ const STALL_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The metadata in a peer's response to an object request.
 #[derive(Debug)]
-pub struct Offer {
-    pub described: ObjectMetadata,
+pub struct PeerOffer {
+    pub metadata: ObjectMetadata,
     pub total: Option<u64>,
     /// The object's content hash. It is not known while the peer is still downloading the object.
     pub object: Option<ObjectId>,
@@ -46,18 +46,18 @@ pub struct PeerSource {
     call: PeerCall,
     /// The peer's display name.
     name: String,
-    sending: PeerTransfer,
+    transfer: PeerTransfer,
     /// The offset of the next byte.
     at: u64,
     end: u64,
     /// The bandwidth limit for background transfers.
-    limiter: Option<Arc<Limiter>>,
+    limiter: Option<Arc<RateLimiter>>,
 }
 
 #[derive(Debug)]
 enum PeerTransfer {
     Finished(FinishedTransfer<PeerStream>),
-    Growing(GrowingTransfer<PeerStream>),
+    Partial(PartialTransfer<PeerStream>),
 }
 
 /// One request to a peer. Dropping it reports the outcome to the site.
@@ -66,7 +66,7 @@ struct PeerCall {
     site: Site,
     peer: NodeId,
     requested_at: Instant,
-    outcome: Option<Outcome>,
+    outcome: Option<RequestOutcome>,
 }
 
 impl PeerCall {
@@ -75,19 +75,19 @@ impl PeerCall {
         Self { site: site.clone(), peer, requested_at: Instant::now(), outcome: None }
     }
 
-    fn served(&mut self) {
-        self.outcome.get_or_insert(Outcome::Served(self.requested_at.elapsed()));
+    fn record_served(&mut self) {
+        self.outcome.get_or_insert(RequestOutcome::Served(self.requested_at.elapsed()));
     }
 
-    fn failed(&mut self, failure: &TransferError) {
+    fn record_failure(&mut self, failure: &TransferError) {
         self.outcome = Some(failure.outcome());
     }
 
     /// Passes `offer` through. `None` means that the peer's description was invalid, which is recorded against the
     /// peer.
-    fn check_offer(&mut self, offer: Option<Offer>) -> Option<Offer> {
+    fn check_offer(&mut self, offer: Option<PeerOffer>) -> Option<PeerOffer> {
         if offer.is_none() {
-            self.outcome = Some(Outcome::Wrong);
+            self.outcome = Some(RequestOutcome::Wrong);
         }
         offer
     }
@@ -96,7 +96,7 @@ impl PeerCall {
 impl Drop for PeerCall {
     fn drop(&mut self) {
         // A transfer that the client abandoned counts as served, because the peer has done nothing wrong.
-        let outcome = self.outcome.unwrap_or_else(|| Outcome::Served(self.requested_at.elapsed()));
+        let outcome = self.outcome.unwrap_or_else(|| RequestOutcome::Served(self.requested_at.elapsed()));
         self.site.request_finished(self.peer, outcome);
     }
 }
@@ -111,41 +111,45 @@ impl Site {
         known: KnownContent,
         range: Range<u64>,
         first_byte: Duration,
-    ) -> Option<(PeerSource, Offer)> {
+    ) -> Option<(PeerSource, PeerOffer)> {
         let spans = if range == (0..u64::MAX) { Vec::new() } else { vec![Span { start: range.start, end: range.end }] };
-        let request = ObjectRequest { key: Key(key.0), known, want: Want::Content, spans };
+        let request = ObjectRequest { key: Key(key.0), known_content: known, want: RequestedPart::Content, spans };
         let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
         let (sending, offer) = match reply {
             PeerResponse::Finished(incoming) => {
-                let offer = offer_of_finished(key, incoming.finished());
+                let offer = offer_from_finished(key, incoming.object());
                 (PeerTransfer::Finished(incoming), offer)
             }
-            PeerResponse::Growing(following) => {
-                let offer = offer_of_growing(key, following.growing());
-                (PeerTransfer::Growing(following), offer)
+            PeerResponse::Partial(following) => {
+                let offer = offer_from_partial(key, following.object());
+                (PeerTransfer::Partial(following), offer)
             }
             _ => {
-                call.outcome = Some(Outcome::NotHere);
+                call.outcome = Some(RequestOutcome::NotHere);
                 return None;
             }
         };
         let offer = call.check_offer(offer)?;
         let end = range.end.min(offer.total.unwrap_or(u64::MAX));
         let name = self.name_of(peer);
-        Some((PeerSource { call, name, sending, at: range.start, end, limiter: None }, offer))
+        Some((PeerSource { call, name, transfer: sending, at: range.start, end, limiter: None }, offer))
     }
 
     /// Requests only the metadata of the object for `key` from `peer`. Returns `None` in the same cases as
     /// [`Self::get`].
-    pub async fn head(&self, peer: NodeId, key: &KeyHash, first_byte: Duration) -> Option<Offer> {
-        let request =
-            ObjectRequest { key: Key(key.0), known: KnownContent::Nothing, want: Want::Head, spans: Vec::new() };
+    pub async fn request_head(&self, peer: NodeId, key: &KeyHash, first_byte: Duration) -> Option<PeerOffer> {
+        let request = ObjectRequest {
+            key: Key(key.0),
+            known_content: KnownContent::Nothing,
+            want: RequestedPart::Head,
+            spans: Vec::new(),
+        };
         let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
         let offer = match reply {
-            PeerResponse::Head(finished) => offer_of_finished(key, &finished),
-            PeerResponse::GrowingHead(growing) => offer_of_growing(key, &growing),
+            PeerResponse::Head(finished) => offer_from_finished(key, &finished),
+            PeerResponse::PartialHead(partial) => offer_from_partial(key, &partial),
             _ => {
-                call.outcome = Some(Outcome::NotHere);
+                call.outcome = Some(RequestOutcome::NotHere);
                 return None;
             }
         };
@@ -163,19 +167,19 @@ impl Site {
         let time_limit = TransferTimeouts { first_byte, stall: STALL_TIMEOUT };
         let asked = async {
             let broken = |_| TransferError { peer, kind: TransferErrorKind::Broken };
-            let stream = self.stream(peer).await.map_err(broken)?;
+            let stream = self.open_request_stream(peer).await.map_err(broken)?;
             transfer::send_request(peer, stream, &request, time_limit).await
         };
         let stalled = |_| Err(TransferError { peer, kind: TransferErrorKind::Stalled(WAITING_MAX) });
         match timeout(WAITING_MAX, asked).await.unwrap_or_else(stalled) {
             Ok(PeerResponse::Busy) => {
-                call.outcome = Some(Outcome::Busy);
+                call.outcome = Some(RequestOutcome::Busy);
                 None
             }
             Ok(reply) => Some((call, reply)),
             Err(trouble) => {
                 tracing::debug!(%trouble, "a request to a peer failed");
-                call.failed(&trouble);
+                call.record_failure(&trouble);
                 None
             }
         }
@@ -198,15 +202,15 @@ impl PeerSource {
     }
 
     /// Applies a bandwidth limit, which is shared by all transfers that use the same `limiter`.
-    pub fn limit(&mut self, limiter: Arc<Limiter>) {
+    pub fn set_rate_limiter(&mut self, limiter: Arc<RateLimiter>) {
         self.limiter = Some(limiter);
     }
 
     /// Returns the group hashes of a complete object. They can be reused to request other ranges from any peer.
     pub fn group_list(&self) -> Option<&Arc<GroupList>> {
-        match &self.sending {
-            PeerTransfer::Finished(incoming) => Some(incoming.list()),
-            PeerTransfer::Growing(_) => None,
+        match &self.transfer {
+            PeerTransfer::Finished(incoming) => Some(incoming.group_list()),
+            PeerTransfer::Partial(_) => None,
         }
     }
 
@@ -216,16 +220,16 @@ impl PeerSource {
     /// # Errors
     ///
     /// Fails if the peer stalls, disconnects or sends invalid data. The rest must then come from another source.
-    pub async fn chunk(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Fault> {
         loop {
             if self.at >= self.end {
-                self.call.served();
+                self.call.record_served();
                 return Ok(None);
             }
             let next = async {
-                match &mut self.sending {
-                    PeerTransfer::Finished(incoming) => incoming.next().await,
-                    PeerTransfer::Growing(following) => following.next().await,
+                match &mut self.transfer {
+                    PeerTransfer::Finished(incoming) => incoming.next_chunk().await,
+                    PeerTransfer::Partial(following) => following.next_chunk().await,
                 }
             };
             let stalled =
@@ -233,7 +237,7 @@ impl PeerSource {
             let next = timeout(WAITING_MAX, next).await.unwrap_or_else(stalled);
             match next {
                 Ok(Some((offset, mut bytes))) => {
-                    self.call.served();
+                    self.call.record_served();
                     // Peers send whole groups, so trim the first and the last group to the requested range.
                     let skip = self.at.saturating_sub(offset).min(bytes.len() as u64);
                     bytes.advance(usize::try_from(skip).unwrap_or(bytes.len()));
@@ -242,17 +246,17 @@ impl PeerSource {
                     self.at += bytes.len() as u64;
                     if !bytes.is_empty() {
                         if let Some(limiter) = &self.limiter {
-                            tokio::time::sleep(limiter.take(bytes.len() as u64, Instant::now())).await;
+                            tokio::time::sleep(limiter.reserve(bytes.len() as u64, Instant::now())).await;
                         }
                         return Ok(Some(bytes));
                     }
                 }
                 Ok(None) => {
-                    self.call.served();
+                    self.call.record_served();
                     return Ok(None);
                 }
                 Err(failure) => {
-                    self.call.failed(&failure);
+                    self.call.record_failure(&failure);
                     return Err(failure.into());
                 }
             }
@@ -260,16 +264,16 @@ impl PeerSource {
     }
 }
 
-fn offer_of_finished(key: &KeyHash, finished: &FinishedObject) -> Option<Offer> {
-    Some(Offer {
-        described: decode(key, &finished.description)?,
+fn offer_from_finished(key: &KeyHash, finished: &FinishedObject) -> Option<PeerOffer> {
+    Some(PeerOffer {
+        metadata: decode(key, &finished.description)?,
         total: Some(finished.size),
         object: Some(ObjectId(finished.object)),
         confirmed_age: Duration::from_millis(finished.confirmed_age),
     })
 }
 
-fn offer_of_growing(key: &KeyHash, growing: &GrowingObject) -> Option<Offer> {
-    let described = decode(key, &growing.description)?;
-    Some(Offer { described, total: growing.total, object: None, confirmed_age: Duration::ZERO })
+fn offer_from_partial(key: &KeyHash, partial: &PartialObjectInfo) -> Option<PeerOffer> {
+    let described = decode(key, &partial.description)?;
+    Some(PeerOffer { metadata: described, total: partial.total, object: None, confirmed_age: Duration::ZERO })
 }

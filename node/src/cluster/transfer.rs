@@ -4,7 +4,7 @@
 //! still downloading is streamed unverified, and the caller must verify it at the end.
 //!
 //! This module knows nothing about connections or the cache. Every value can be dropped at any time without leaving a
-//! task running, and `next` is cancel-safe.
+//! task running, and `next_chunk` is cancel-safe.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,10 +14,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use imirror_protocol::transfer::{
-    FinishedObject, GROUP, GetRequest, GrowingObject, ResponseFrame, SPANS_MAX, Span, Want, groups_of, is_piece,
+    FinishedObject, GROUP_BYTES, GetRequest, PartialObjectInfo, RequestedPart, ResponseFrame, SPANS_MAX, Span,
+    groups_of, is_piece,
 };
 use imirror_protocol::wire::{self, BoundedVec};
-use imirror_protocol::{Key, NodeId, Outcome};
+use imirror_protocol::{Key, NodeId, RequestOutcome};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::fault::{Cause, ErrorSource, Fault, Retry};
@@ -25,14 +26,14 @@ use crate::store::{GroupList, ObjectId};
 
 /// The list of group hashes is read in steps of this many bytes, so that a peer that declares a huge object costs no
 /// more memory than it actually sends.
-const LIST_STEP: usize = 64 * 1024;
+const GROUP_LIST_STEP: usize = 64 * 1024;
 
 /// A request for an object.
 #[derive(Debug, Clone)]
 pub struct ObjectRequest {
     pub key: Key,
-    pub known: KnownContent,
-    pub want: Want,
+    pub known_content: KnownContent,
+    pub want: RequestedPart,
     /// The requested ranges, at most `SPANS_MAX`. An empty list requests the whole object. If the peer is still
     /// downloading the object, only the first range is served.
     pub spans: Vec<Span>,
@@ -46,7 +47,7 @@ pub enum KnownContent {
     /// Only the content with this hash is acceptable.
     Object(ObjectId),
     /// Only the content with these group hashes is acceptable, and the peer need not send the hashes again.
-    List(Arc<GroupList>),
+    GroupList(Arc<GroupList>),
 }
 
 /// The timeouts for a transfer from a peer.
@@ -72,9 +73,9 @@ pub enum PeerResponse<S> {
     /// The response to a metadata request for a complete object.
     Head(FinishedObject),
     /// The response to a metadata request for an object that the peer is still downloading.
-    GrowingHead(GrowingObject),
+    PartialHead(PartialObjectInfo),
     Finished(FinishedTransfer<S>),
-    Growing(GrowingTransfer<S>),
+    Partial(PartialTransfer<S>),
 }
 
 /// A failed transfer: the peer and the kind of failure.
@@ -92,7 +93,7 @@ pub enum TransferErrorKind {
     /// The stream failed or ended early, or the peer reported that it cannot send the rest.
     Broken,
     /// The peer sent invalid data, which the string describes.
-    Wrong(&'static str),
+    InvalidData(&'static str),
 }
 
 /// The transfer of an object that the peer has completely.
@@ -100,19 +101,19 @@ pub enum TransferErrorKind {
 pub struct FinishedTransfer<S> {
     source: FrameReader<S>,
     finished: FinishedObject,
-    list: Arc<GroupList>,
+    group_list: Arc<GroupList>,
     groups: VecDeque<Range<u64>>,
 }
 
 /// The transfer of an object that the peer is still downloading.
 #[derive(Debug)]
-pub struct GrowingTransfer<S> {
+pub struct PartialTransfer<S> {
     source: FrameReader<S>,
-    growing: GrowingObject,
+    object: PartialObjectInfo,
     /// The offset at which the requested range starts.
     first: u64,
     /// The range that has not arrived yet. Its end is an upper bound if the object's size is unknown.
-    left: Range<u64>,
+    remaining: Range<u64>,
     end: Option<Option<(ObjectId, u64)>>,
 }
 
@@ -127,17 +128,17 @@ pub async fn send_request<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (known, list) = match &request.known {
+    let (known, list) = match &request.known_content {
         KnownContent::Nothing => (None, None),
         KnownContent::Object(object) => (Some(*object), None),
-        KnownContent::List(list) => (Some(list.object()), Some(list.clone())),
+        KnownContent::GroupList(list) => (Some(list.object()), Some(list.clone())),
     };
     let get = GetRequest {
         key: request.key,
-        known: known.map(|object| object.0),
+        known_object: known.map(|object| object.0),
         want: request.want,
-        list: list.is_none(),
-        spans: BoundedVec::of(request.spans.iter().copied()),
+        needs_group_list: list.is_none(),
+        spans: BoundedVec::truncated(request.spans.iter().copied()),
     };
     debug_assert!(request.spans.len() <= SPANS_MAX, "too many ranges for one request");
     let mut source = FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeout.first_byte };
@@ -149,50 +150,58 @@ where
         ResponseFrame::Busy => Ok(PeerResponse::Busy),
         ResponseFrame::Finished(finished) => {
             if known.is_some_and(|object| object.0 != finished.object) {
-                return Err(source.invalid("a different object from the one requested"));
+                return Err(source.invalid_data_error("a different object from the one requested"));
             }
-            if request.want == Want::Head {
+            if request.want == RequestedPart::Head {
                 return Ok(PeerResponse::Head(finished));
             }
             let list = match list {
                 Some(list) if list.size() == finished.size => list,
-                Some(_) => return Err(source.invalid("an incorrect object size")),
-                None => Arc::new(source.list(&finished).await?),
+                Some(_) => return Err(source.invalid_data_error("an incorrect object size")),
+                None => Arc::new(source.read_group_list(&finished).await?),
             };
             let groups = groups_of(&request.spans, finished.size).into();
-            Ok(PeerResponse::Finished(FinishedTransfer { source, finished, list, groups }))
+            Ok(PeerResponse::Finished(FinishedTransfer { source, finished, group_list: list, groups }))
         }
-        ResponseFrame::Growing(growing) if request.want == Want::Head => Ok(PeerResponse::GrowingHead(growing)),
-        ResponseFrame::Growing(growing) => {
+        ResponseFrame::Partial(partial) if request.want == RequestedPart::Head => {
+            Ok(PeerResponse::PartialHead(partial))
+        }
+        ResponseFrame::Partial(partial) => {
             let span = request.spans.first().copied().unwrap_or(Span { start: 0, end: u64::MAX });
-            let left = span.start..span.end.min(growing.total.unwrap_or(u64::MAX));
-            Ok(PeerResponse::Growing(GrowingTransfer { source, growing, first: span.start, left, end: None }))
+            let left = span.start..span.end.min(partial.total.unwrap_or(u64::MAX));
+            Ok(PeerResponse::Partial(PartialTransfer {
+                source,
+                object: partial,
+                first: span.start,
+                remaining: left,
+                end: None,
+            }))
         }
-        _ => Err(source.invalid("a response out of sequence")),
+        _ => Err(source.invalid_data_error("a response out of sequence")),
     }
 }
 
 impl<S: AsyncRead + Unpin> FinishedTransfer<S> {
     /// Returns the object's metadata. The hash and the number of groups match the list of group hashes, but the length
     /// of the last group is not verified yet.
-    pub fn finished(&self) -> &FinishedObject {
+    pub fn object(&self) -> &FinishedObject {
         &self.finished
     }
 
     /// Returns the group hashes, which can be reused to request the same object from other peers.
-    pub fn list(&self) -> &Arc<GroupList> {
-        &self.list
+    pub fn group_list(&self) -> &Arc<GroupList> {
+        &self.group_list
     }
 
     /// Returns the offset and the verified bytes of the next group, or `None` after the last requested group. After an
     /// error, do not call this again; request the missing bytes from another peer.
-    pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
+    pub async fn next_chunk(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         let Some(index) = self.groups.front().map(|groups| groups.start) else { return Ok(None) };
-        let start = index * GROUP;
-        let length = usize::try_from((self.finished.size - start).min(GROUP)).unwrap_or(0);
-        self.source.fill(length).await?;
-        if !self.list.verify_group(index, &self.source.buffer[..length]) {
-            return Err(self.source.invalid("data that does not match the object's digest"));
+        let start = index * GROUP_BYTES;
+        let length = usize::try_from((self.finished.size - start).min(GROUP_BYTES)).unwrap_or(0);
+        self.source.fill_buffer(length).await?;
+        if !self.group_list.verify_group(index, &self.source.buffer[..length]) {
+            return Err(self.source.invalid_data_error("data that does not match the object's digest"));
         }
         let group = self.source.buffer.split_to(length).freeze();
         if let Some(groups) = self.groups.front_mut() {
@@ -205,42 +214,42 @@ impl<S: AsyncRead + Unpin> FinishedTransfer<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> GrowingTransfer<S> {
+impl<S: AsyncRead + Unpin> PartialTransfer<S> {
     /// Returns the object's metadata.
-    pub fn growing(&self) -> &GrowingObject {
-        &self.growing
+    pub fn object(&self) -> &PartialObjectInfo {
+        &self.object
     }
 
     /// Returns the offset and the next unverified bytes, or `None` at the end of the range.
-    pub async fn next(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
+    pub async fn next_chunk(&mut self) -> Result<Option<(u64, Bytes)>, TransferError> {
         while self.end.is_none() {
             match self.source.read_frame().await? {
                 // An empty piece signals that the peer is itself waiting for data.
                 ReceivedFrame::Piece(bytes) if bytes.is_empty() => {}
                 ReceivedFrame::Piece(bytes) => {
-                    let start = self.left.start;
-                    if bytes.len() as u64 > self.left.end.saturating_sub(start) {
-                        return Err(self.source.invalid("more data than was requested"));
+                    let start = self.remaining.start;
+                    if bytes.len() as u64 > self.remaining.end.saturating_sub(start) {
+                        return Err(self.source.invalid_data_error("more data than was requested"));
                     }
-                    self.left.start += bytes.len() as u64;
+                    self.remaining.start += bytes.len() as u64;
                     return Ok(Some((start, bytes)));
                 }
                 ReceivedFrame::Control(ResponseFrame::Complete(object)) => {
-                    let size = object.map(|(_, size)| size).or(self.growing.total);
-                    let contradicts = self.growing.total.is_some_and(|total| size != Some(total));
-                    let short = size.is_none_or(|size| self.left.start < self.left.end.min(size));
+                    let size = object.map(|(_, size)| size).or(self.object.total);
+                    let contradicts = self.object.total.is_some_and(|total| size != Some(total));
+                    let short = size.is_none_or(|size| self.remaining.start < self.remaining.end.min(size));
                     // A range that starts beyond the end of the object is empty, which is not the peer's fault.
-                    let long = size.is_some_and(|size| self.left.start > size.max(self.first));
+                    let long = size.is_some_and(|size| self.remaining.start > size.max(self.first));
                     // If the size is unknown, the transfer can end only at the end of the requested range.
-                    if contradicts || long || (short && !self.left.is_empty()) {
-                        return Err(self.source.invalid("an end marker at the wrong position"));
+                    if contradicts || long || (short && !self.remaining.is_empty()) {
+                        return Err(self.source.invalid_data_error("an end marker at the wrong position"));
                     }
                     self.end = Some(object.map(|(object, size)| (ObjectId(object), size)));
                 }
-                ReceivedFrame::Control(ResponseFrame::BrokenOff) => {
+                ReceivedFrame::Control(ResponseFrame::Interrupted) => {
                     return Err(self.source.error(TransferErrorKind::Broken));
                 }
-                ReceivedFrame::Control(_) => return Err(self.source.invalid("a response out of sequence")),
+                ReceivedFrame::Control(_) => return Err(self.source.invalid_data_error("a response out of sequence")),
             }
         }
         Ok(None)
@@ -285,7 +294,7 @@ impl<S: AsyncWrite + Unpin> FrameReader<S> {
 
 impl<S: AsyncRead + Unpin> FrameReader<S> {
     /// Reads until the buffer holds `length` bytes.
-    async fn fill(&mut self, length: usize) -> Result<(), TransferError> {
+    async fn fill_buffer(&mut self, length: usize) -> Result<(), TransferError> {
         self.buffer.reserve(length.saturating_sub(self.buffer.len()));
         while self.buffer.len() < length {
             let missing = (length - self.buffer.len()) as u64;
@@ -305,7 +314,7 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
             match self.read_frame().await? {
                 ReceivedFrame::Control(response) => return Ok(response),
                 ReceivedFrame::Piece(bytes) if bytes.is_empty() => {}
-                ReceivedFrame::Piece(_) => return Err(self.invalid("a response out of sequence")),
+                ReceivedFrame::Piece(_) => return Err(self.invalid_data_error("a response out of sequence")),
             }
         }
     }
@@ -315,15 +324,15 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
         loop {
             let mut head = 2;
             let header = loop {
-                self.fill(head).await?;
-                match wire::header(&self.buffer[..head]) {
+                self.fill_buffer(head).await?;
+                match wire::parse_header(&self.buffer[..head]) {
                     Ok(Some(header)) => break header,
                     Ok(None) => head += 1,
-                    Err(_) => return Err(self.invalid("a frame with an invalid length")),
+                    Err(_) => return Err(self.invalid_data_error("a frame with an invalid length")),
                 }
             };
             let length = header.head + header.body;
-            self.fill(length).await?;
+            self.fill_buffer(length).await?;
             let mut frame = self.buffer.split_to(length).freeze();
             if is_piece(header.kind) {
                 return Ok(ReceivedFrame::Piece(frame.split_off(header.head)));
@@ -331,45 +340,45 @@ impl<S: AsyncRead + Unpin> FrameReader<S> {
             match ResponseFrame::decode(&frame) {
                 Ok(Some(response)) => return Ok(ReceivedFrame::Control(response)),
                 Ok(None) => {}
-                Err(_) => return Err(self.invalid("an invalid response")),
+                Err(_) => return Err(self.invalid_data_error("an invalid response")),
             }
         }
     }
 
     /// Reads the list of chaining values and verifies it against the object's hash.
-    async fn list(&mut self, finished: &FinishedObject) -> Result<GroupList, TransferError> {
+    async fn read_group_list(&mut self, finished: &FinishedObject) -> Result<GroupList, TransferError> {
         let object = ObjectId(finished.object);
         // Decoding has limited `size` to `OBJECT_MAX`, which bounds the list.
         let mut left = usize::try_from(GroupList::len_of(finished.size) * 32).unwrap_or(usize::MAX);
         let mut values = Vec::new();
         while left > 0 {
-            let step = left.min(LIST_STEP);
-            self.fill(step).await?;
+            let step = left.min(GROUP_LIST_STEP);
+            self.fill_buffer(step).await?;
             values.extend_from_slice(self.buffer.split_to(step).as_chunks::<32>().0);
             left -= step;
         }
         GroupList::new(object, finished.size, values)
-            .ok_or_else(|| self.invalid("a hash list that does not match the object"))
+            .ok_or_else(|| self.invalid_data_error("a hash list that does not match the object"))
     }
 }
 
 impl<S> FrameReader<S> {
-    fn error(&self, what: TransferErrorKind) -> TransferError {
-        TransferError { peer: self.peer, kind: what }
+    fn error(&self, reason: TransferErrorKind) -> TransferError {
+        TransferError { peer: self.peer, kind: reason }
     }
 
-    fn invalid(&self, what: &'static str) -> TransferError {
-        self.error(TransferErrorKind::Wrong(what))
+    fn invalid_data_error(&self, reason: &'static str) -> TransferError {
+        self.error(TransferErrorKind::InvalidData(reason))
     }
 }
 
 impl TransferError {
     /// Returns the outcome for the state machine, which chooses the next peer.
-    pub fn outcome(&self) -> Outcome {
+    pub fn outcome(&self) -> RequestOutcome {
         match self.kind {
-            TransferErrorKind::Stalled(_) => Outcome::Stalled,
-            TransferErrorKind::Broken => Outcome::Broken,
-            TransferErrorKind::Wrong(_) => Outcome::Wrong,
+            TransferErrorKind::Stalled(_) => RequestOutcome::Stalled,
+            TransferErrorKind::Broken => RequestOutcome::Broken,
+            TransferErrorKind::InvalidData(_) => RequestOutcome::Wrong,
         }
     }
 }
@@ -379,7 +388,7 @@ impl fmt::Display for TransferError {
         match self.kind {
             TransferErrorKind::Stalled(waited) => write!(f, "the peer {:?} sent nothing for {waited:?}", self.peer),
             TransferErrorKind::Broken => write!(f, "the peer {:?} interrupted the transfer", self.peer),
-            TransferErrorKind::Wrong(what) => write!(f, "the peer {:?} sent {what}", self.peer),
+            TransferErrorKind::InvalidData(reason) => write!(f, "the peer {:?} sent {reason}", self.peer),
         }
     }
 }
@@ -394,7 +403,7 @@ impl From<TransferError> for Fault {
                 Cause::Stalled { host, waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX) }
             }
             TransferErrorKind::Broken => Cause::Truncated { host, detail: "the stream ended early".into() },
-            TransferErrorKind::Wrong(what) => Cause::Malformed { host, detail: what.into() },
+            TransferErrorKind::InvalidData(reason) => Cause::Malformed { host, detail: reason.into() },
         };
         Self { error_source: ErrorSource::Peer, retry: Retry::OtherSource, cause }
     }

@@ -3,35 +3,37 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::raw::{Origin, RawSettings, Value};
+use super::raw::{RawSettings, RawValue, SettingOrigin};
 use super::surroundings::ProcessEnvironment;
 use super::units;
 use crate::os::net;
 
 /// The proxy variables in order of precedence. The first usable one sets the parent proxy for all requests.
-const PROXIES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
+const PROXY_VARIABLES: [&str; 6] = ["http_proxy", "HTTP_PROXY", "https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
 /// The port that curl assumes for an `http://` proxy URL without a port.
 const DEFAULT_PORT: u16 = 1080;
 
 /// Sets `upstream.proxy` from the environment unless it is already set, and returns the hosts from `no_proxy`. An
 /// unusable variable causes only a warning, because it may be meant for other programs.
-pub(super) fn proxy(written: &mut RawSettings, here: &ProcessEnvironment) -> Vec<String> {
+pub(super) fn apply_proxy_variables(written: &mut RawSettings, here: &ProcessEnvironment) -> Vec<String> {
     if written.settings.contains_key("upstream.proxy") {
         return Vec::new();
     }
-    let Some((name, url)) = PROXIES.iter().find_map(|name| Some((*name, usable(name, written, here)?))) else {
+    let Some((name, url)) =
+        PROXY_VARIABLES.iter().find_map(|name| Some((*name, usable_proxy_url(name, written, here)?)))
+    else {
         return Vec::new();
     };
-    written.set("upstream.proxy", Value::Text(url), Origin::Variable(name.into()));
+    written.set("upstream.proxy", RawValue::Text(url), SettingOrigin::Variable(name.into()));
     let exceptions = here.variable("no_proxy").or_else(|| here.variable("NO_PROXY")).unwrap_or_default();
     exceptions.split([',', ' ']).filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
 }
 
 /// Returns the proxy URL from the variable `name` in the form that `upstream.proxy` requires. Adds a warning if the
 /// variable is set but unusable.
-fn usable(name: &str, written: &mut RawSettings, here: &ProcessEnvironment) -> Option<String> {
-    let found = url(here.variable(name)?);
+fn usable_proxy_url(name: &str, written: &mut RawSettings, here: &ProcessEnvironment) -> Option<String> {
+    let found = normalise_proxy_url(here.variable(name)?);
     let warning = match &found {
         Ok(url) if is_this_node(url, written) => "points to this node itself".to_owned(),
         Ok(_) => return found.ok(),
@@ -43,7 +45,7 @@ fn usable(name: &str, written: &mut RawSettings, here: &ProcessEnvironment) -> O
 
 /// Normalises a proxy URL by adding the default scheme and port. The error message omits the URL, because it may
 /// contain a password.
-fn url(text: &str) -> Result<String, String> {
+fn normalise_proxy_url(text: &str) -> Result<String, String> {
     let (scheme, rest) = text.trim().split_once("://").unwrap_or(("http", text.trim()));
     let (scheme, default_port) = match scheme.to_ascii_lowercase().as_str() {
         "http" => ("http", DEFAULT_PORT),
@@ -58,15 +60,15 @@ fn url(text: &str) -> Result<String, String> {
     let has_port = host.rsplit(']').next().unwrap_or_default().contains(':');
     let port = if has_port { String::new() } else { format!(":{default_port}") };
     let url = format!("{scheme}://{authority}{port}");
-    units::parent_proxy(&url).map(|_| url).ok_or_else(|| "is not a valid proxy URL".into())
+    units::parse_parent_proxy(&url).map(|_| url).ok_or_else(|| "is not a valid proxy URL".into())
 }
 
 /// Returns whether the proxy URL points at this node. That happens when the node is started from a shell that is set up
 /// as its client.
 fn is_this_node(proxy: &str, written: &RawSettings) -> bool {
-    let Some(proxy) = units::parent_proxy(proxy) else { return false };
+    let Some(proxy) = units::parse_parent_proxy(proxy) else { return false };
     let listen = match written.settings.get("listen").map(|s| &s.value) {
-        Some(Value::Text(text)) => text.parse::<SocketAddr>().ok(),
+        Some(RawValue::Text(text)) => text.parse::<SocketAddr>().ok(),
         _ => None,
     };
     let is_here = proxy.host == "localhost" || proxy.host.parse::<IpAddr>().is_ok_and(net::is_local);
@@ -96,7 +98,7 @@ mod tests {
             ("none", Ok("http://none:1080")),
             ("http://a b", Err("is not a valid proxy URL")),
         ] {
-            assert_eq!(url(text).as_deref().map_err(String::as_str), expected, "{text}");
+            assert_eq!(normalise_proxy_url(text).as_deref().map_err(String::as_str), expected, "{text}");
         }
     }
 }

@@ -20,7 +20,7 @@ const SECTIONS: [&[Key]; 10] = [
 ];
 
 /// Returns all keys except those under `repos.NAME`, whose full names depend on the repository.
-pub fn all() -> impl Iterator<Item = &'static Key> {
+pub fn all_keys() -> impl Iterator<Item = &'static Key> {
     SECTIONS.into_iter().flatten()
 }
 
@@ -36,38 +36,38 @@ pub fn example_file() -> String {
     for keys in SECTIONS {
         let section = keys.first().and_then(|key| key.name.split_once('.'));
         let heading = section.map(|(section, _)| format!("[{section}]\n")).unwrap_or_default();
-        let _ = write!(file, "\n{heading}{}", lines(keys));
+        let _ = write!(file, "\n{heading}{}", example_lines(keys));
     }
     let _ = write!(
         file,
         "\n# A named repository. This example is served at http://NODE:3142/fedora/. Add one section for each repository.\n#[repos.fedora]\n{}",
-        lines(Repo::KEYS)
+        example_lines(Repo::KEYS)
     );
     file
 }
 
-fn lines(keys: &[Key]) -> String {
+fn example_lines(keys: &[Key]) -> String {
     let mut lines = String::new();
     for key in keys {
         let name = key.name.rsplit('.').next().unwrap_or_default();
         key.help.iter().for_each(|line| lines += &format!("#{line}\n"));
         // `stringify!` inserts line breaks into long values, so join the lines again.
-        lines += &format!("#{name} = {}\n", key.shown().replace('\n', " "));
+        lines += &format!("#{name} = {}\n", key.displayed_default().replace('\n', " "));
     }
     lines
 }
 
 /// Looks up a key by its full name. Keys of the form `repos.NAME.KEY` are accepted for any `NAME`.
-pub fn find(name: &str) -> Option<Key> {
+pub fn find_key(name: &str) -> Option<Key> {
     match name.strip_prefix("repos.").and_then(|rest| rest.rsplit_once('.')) {
         Some((_, key)) => Repo::KEYS.iter().find(|k| k.name == key).copied(),
-        None => all().find(|k| k.name == name).copied(),
+        None => all_keys().find(|k| k.name == name).copied(),
     }
 }
 
 /// Returns whether `name` is one of the fixed sections, such as `clients`.
 pub fn is_section(name: &str) -> bool {
-    all().any(|k| k.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
+    all_keys().any(|k| k.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('.')))
 }
 
 /// Returns the full names of the keys in a section, which can also be `repos.NAME`. The list is empty if `name` is not
@@ -81,31 +81,31 @@ pub fn keys_in_section(name: &str) -> Vec<String> {
         Some(repo) => Repo::KEYS.iter().map(|key| format!("{repo}.{}", key.name)).collect(),
         None => {
             let is_in = |key: &&Key| key.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('.'));
-            all().filter(is_in).map(|key| key.name.to_owned()).collect()
+            all_keys().filter(is_in).map(|key| key.name.to_owned()).collect()
         }
     }
 }
 
 /// Returns the environment variable that sets a key. For `clients.allow` it is `IMIRROR_CLIENTS_ALLOW`.
-pub fn variable(name: &str) -> String {
+pub fn variable_name(name: &str) -> String {
     format!("IMIRROR_{}", name.replace('.', "_").to_uppercase())
 }
 
 /// Suggests a replacement for an unknown key: a key of the same name in another section, or else the key or section
 /// with the most similar spelling.
-pub fn suggest(name: &str) -> Option<String> {
+pub fn suggest_key(name: &str) -> Option<String> {
     if let Some((repo, key)) = name.strip_prefix("repos.").and_then(|rest| rest.rsplit_once('.')) {
         return closest_match(key, Repo::KEYS.iter().map(|k| k.name)).map(|key| format!("repos.{repo}.{key}"));
     }
     let last = |name: &str| name.rsplit('.').next().unwrap_or_default().to_owned();
-    let elsewhere = all().map(|k| k.name).find(|known| last(known) == last(name));
-    let sections = all().filter_map(|k| Some(k.name.split_once('.')?.0)).chain(["repos"]);
-    elsewhere.map(str::to_owned).or_else(|| closest_match(name, all().map(|k| k.name).chain(sections)))
+    let elsewhere = all_keys().map(|k| k.name).find(|valid_keys| last(valid_keys) == last(name));
+    let sections = all_keys().filter_map(|k| Some(k.name.split_once('.')?.0)).chain(["repos"]);
+    elsewhere.map(str::to_owned).or_else(|| closest_match(name, all_keys().map(|k| k.name).chain(sections)))
 }
 
-fn closest_match<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<String> {
+fn closest_match<'a>(name: &str, valid_keys: impl Iterator<Item = &'a str>) -> Option<String> {
     // A suggestion is made only if at most a third of the characters differ.
-    let closest = known.min_by_key(|known| strsim::osa_distance(name, known))?;
+    let closest = valid_keys.min_by_key(|valid_keys| strsim::osa_distance(name, valid_keys))?;
     (strsim::osa_distance(name, closest) <= name.len().max(closest.len()) / 3).then(|| closest.to_owned())
 }
 
@@ -125,17 +125,17 @@ mod tests {
             ("freshnes", Some("freshness")),
             ("colour_of_the_sky", None),
         ] {
-            assert_eq!(suggest(written).as_deref(), meant, "{written}");
+            assert_eq!(suggest_key(written).as_deref(), meant, "{written}");
         }
     }
 
     #[test]
     fn no_two_keys_share_a_variable() {
-        let mut variables: Vec<String> = all().map(|k| variable(k.name)).collect();
+        let mut variables: Vec<String> = all_keys().map(|k| variable_name(k.name)).collect();
         variables.sort();
         variables.dedup();
-        assert_eq!(variables.len(), all().count());
-        assert_eq!(variable("clients.connect_ports"), "IMIRROR_CLIENTS_CONNECT_PORTS");
+        assert_eq!(variables.len(), all_keys().count());
+        assert_eq!(variable_name("clients.connect_ports"), "IMIRROR_CLIENTS_CONNECT_PORTS");
     }
     #[test]
     fn the_example_file_of_the_packages_is_up_to_date() {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use imirror_protocol::token::{BadToken, Token};
 
-use super::raw::{Origin, Problem, RawSettings, Setting, Value};
+use super::raw::{ConfigProblem, RawSettings, RawValue, Setting, SettingOrigin};
 use super::surroundings::{DefaultDirs, ProcessEnvironment};
 use super::{Config, Repo, environment, keys, units};
 use crate::os::disk;
@@ -23,12 +23,12 @@ const TOKEN_FILE_MAX: u64 = 4096;
 pub struct LoadedConfig {
     pub config: Config,
     /// All keys in display order, with their values. Keys that are unset have no value.
-    pub shown: Vec<DisplayedSetting>,
+    pub settings: Vec<DisplayedSetting>,
     /// The configuration files that were read.
     pub files: Vec<PathBuf>,
     pub warnings: Vec<String>,
     /// The error if a site token is configured but cannot be read. The daemon must refuse to start in that case.
-    pub token_problem: Option<Problem>,
+    pub token_problem: Option<ConfigProblem>,
 }
 
 /// One line of the output of `imirror config`, with secrets redacted.
@@ -42,7 +42,7 @@ pub struct DisplayedSetting {
 
 /// All problems that were found in an invalid configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct ConfigError(pub Vec<Problem>);
+pub struct ConfigError(pub Vec<ConfigProblem>);
 
 /// Settings from the command line.
 #[derive(Debug, Clone, Default)]
@@ -58,40 +58,40 @@ pub struct Overrides {
 /// written to disk.
 pub fn load(overrides: &Overrides, here: &ProcessEnvironment) -> Result<LoadedConfig, ConfigError> {
     let mut written = RawSettings::defaults();
-    let dirs = here.dirs();
+    let dirs = here.default_dirs();
     computed_defaults(&mut written, here, &dirs);
     let files = match &overrides.file {
         Some(path) => vec![path.clone()],
-        None => here.files(),
+        None => here.config_files(),
     };
     for path in &files {
         match std::fs::read_to_string(path) {
             Ok(text) => written.read_toml(path, &text),
-            Err(error) => written.problems.push(Problem {
-                origin: Origin::File(path.as_path().into(), 1),
+            Err(error) => written.problems.push(ConfigProblem {
+                origin: SettingOrigin::File(path.as_path().into(), 1),
                 message: format!("cannot be read: {error}"),
             }),
         }
     }
     written.read_variables(&here.variables);
     for (flag, key, value) in &overrides.settings {
-        written.read_text(key, value, Origin::Flag(flag.clone()));
+        written.read_text(key, value, SettingOrigin::Flag(flag.clone()));
     }
     default_cache_size(&mut written);
-    let no_proxy = environment::proxy(&mut written, here);
+    let no_proxy = environment::apply_proxy_variables(&mut written, here);
     let (token, token_problem) = match read_token(&mut written) {
         Ok(token) => (token, None),
         Err(problem) => (None, Some(problem)),
     };
     let config = Config::read(&mut written, "").ok().filter(|_| written.problems.is_empty());
     let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut written.problems)))?;
-    config.socket = socket(overrides, here, &written, &dirs);
+    config.socket = control_socket_path(overrides, here, &written, &dirs);
     config.site.token = token;
     config.upstream.no_proxy = no_proxy;
     let missing = missing_keyrings(&written, &config);
     written.warnings.extend(missing);
     Ok(LoadedConfig {
-        shown: displayed_settings(&written, &config),
+        settings: displayed_settings(&written, &config),
         config,
         files,
         warnings: written.warnings,
@@ -104,34 +104,39 @@ fn computed_defaults(written: &mut RawSettings, here: &ProcessEnvironment, dirs:
     let first: String =
         here.host.split('.').next().unwrap_or_default().chars().filter(|c| legal(*c)).take(63).collect();
     let name = if first.trim_start_matches('-').is_empty() { "imirror" } else { first.trim_start_matches('-') };
-    written.set("name", Value::Text(name.into()), Origin::Derived("the host name".into()));
+    written.set("name", RawValue::Text(name.into()), SettingOrigin::Derived("the host name".into()));
     for (key, dir) in [("state_dir", &dirs.state), ("cache_dir", &dirs.cache)] {
-        written.set(key, Value::Text(dir.display().to_string()), Origin::Default);
+        written.set(key, RawValue::Text(dir.display().to_string()), SettingOrigin::Default);
     }
 }
 
 /// Lowers the default `cache_size` if it would take up too much of a small file system.
 fn default_cache_size(written: &mut RawSettings) {
-    let is_default = written.settings.get("cache_size").is_some_and(|s| s.origin == Origin::Default);
+    let is_default = written.settings.get("cache_size").is_some_and(|s| s.origin == SettingOrigin::Default);
     let text = |key: &str| written.settings.get(key).map(|s| s.value.clone());
-    let (Some(Value::Text(dir)), Some(Value::Text(default))) = (text("cache_dir"), text("cache_size")) else { return };
+    let (Some(RawValue::Text(dir)), Some(RawValue::Text(default))) = (text("cache_dir"), text("cache_size")) else {
+        return;
+    };
     // The cache directory may not exist yet, so use its nearest existing ancestor.
-    let Some(space) = Path::new(&dir).ancestors().find_map(|directory| disk::space(directory).ok()) else { return };
+    let Some(space) = Path::new(&dir).ancestors().find_map(|directory| disk::disk_space(directory).ok()) else {
+        return;
+    };
     let most = space.total / 100 * DEFAULT_PERCENT_MAX;
-    if is_default && units::size(&default).is_some_and(|bytes| bytes > most) {
-        let origin = Origin::Derived(format!("{default}, limited to {DEFAULT_PERCENT_MAX} % of the file system"));
-        written.set("cache_size", Value::Text(units::format_size(most >> 20 << 20)), origin);
+    if is_default && units::parse_size(&default).is_some_and(|bytes| bytes > most) {
+        let origin =
+            SettingOrigin::Derived(format!("{default}, limited to {DEFAULT_PERCENT_MAX} % of the file system"));
+        written.set("cache_size", RawValue::Text(units::format_size(most >> 20 << 20)), origin);
     }
 }
 
 /// Reads the site token from `site.token`, from `site.token_file` or from the state directory, in that order.
-fn read_token(written: &mut RawSettings) -> Result<Option<Token>, Problem> {
+fn read_token(written: &mut RawSettings) -> Result<Option<Token>, ConfigProblem> {
     let text = |key: &str| match written.settings.get(key) {
-        Some(Setting { value: Value::Text(text), origin }) => Some((text.clone(), origin.clone())),
+        Some(Setting { value: RawValue::Text(text), origin }) => Some((text.clone(), origin.clone())),
         _ => None,
     };
     if let Some((token, origin)) = text("site.token") {
-        let bad = |bad: BadToken| Problem { origin, message: bad.to_string() };
+        let bad = |bad: BadToken| ConfigProblem { origin, message: bad.to_string() };
         return Token::parse(&token).map(Some).map_err(bad);
     }
     let named = text("site.token_file");
@@ -140,7 +145,7 @@ fn read_token(written: &mut RawSettings) -> Result<Option<Token>, Problem> {
         (None, Some((state, origin))) => (Path::new(&state).join("token"), origin),
         (None, None) => return Ok(None),
     };
-    let problem = |why: String| Problem { origin, message: format!("site token file {}: {why}", path.display()) };
+    let problem = |why: String| ConfigProblem { origin, message: format!("site token file {}: {why}", path.display()) };
     match read_secret(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound && named.is_none() => Ok(None),
         Err(error) => Err(problem(format!("cannot be read: {error}"))),
@@ -182,10 +187,15 @@ fn read_secret(path: &Path) -> io::Result<(String, bool)> {
 
 /// Returns the path of the control socket. With a custom `state_dir`, the socket defaults to that directory, so that
 /// several nodes can run on one machine.
-fn socket(overrides: &Overrides, here: &ProcessEnvironment, written: &RawSettings, dirs: &DefaultDirs) -> PathBuf {
+fn control_socket_path(
+    overrides: &Overrides,
+    here: &ProcessEnvironment,
+    written: &RawSettings,
+    dirs: &DefaultDirs,
+) -> PathBuf {
     let named = overrides.socket.clone().or_else(|| here.variable("IMIRROR_SOCKET").map(PathBuf::from));
     let state = match written.settings.get("state_dir").map(|s| &s.value) {
-        Some(Value::Text(state)) => PathBuf::from(state),
+        Some(RawValue::Text(state)) => PathBuf::from(state),
         _ => dirs.state.clone(),
     };
     let dir = if state == dirs.state { &dirs.run } else { &state };
@@ -194,7 +204,7 @@ fn socket(overrides: &Overrides, here: &ProcessEnvironment, written: &RawSetting
 
 /// Lists all keys for display in the order of their definition, followed by the keys of the repositories.
 fn displayed_settings(written: &RawSettings, config: &Config) -> Vec<DisplayedSetting> {
-    let known = keys::all().map(|key| key.name.to_owned());
+    let valid_keys = keys::all_keys().map(|key| key.name.to_owned());
     let repos = written.settings.keys().filter(|key| key.starts_with("repos.")).cloned();
     let show = |key: String| {
         let setting = written.settings.get(&key);
@@ -211,7 +221,7 @@ fn displayed_settings(written: &RawSettings, config: &Config) -> Vec<DisplayedSe
         let origin = setting.map_or_else(|| "default: unset".into(), |setting| setting.origin.to_string());
         DisplayedSetting { key, value, origin }
     };
-    known.chain(repos).map(show).collect()
+    valid_keys.chain(repos).map(show).collect()
 }
 
 impl fmt::Display for ConfigError {

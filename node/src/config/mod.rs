@@ -22,10 +22,10 @@ use ipnet::IpNet;
 
 use crate::os::net;
 use raw::RawSettings;
-use section::{Field, InvalidValue, section};
+use section::{FieldReader, InvalidValue, section};
 
 pub use load::{ConfigError, DisplayedSetting, LoadedConfig, Overrides, load};
-pub use section::{Key, Kind};
+pub use section::{Key, ValueKind};
 pub use surroundings::ProcessEnvironment;
 
 section! {
@@ -33,22 +33,22 @@ section! {
     pub struct Config in "" {
         /// The name of this node in response headers, logs and the web UI (default: the host name).
         name: String = unset like "lab1",
-            |key| key.text(units::node_name, "at most 63 letters, digits, `-`, `_` or `.`");
+            |key| key.text(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
         /// The address to listen on for clients (TCP) and other nodes (UDP). If the systemd unit imirror.socket is
         /// enabled, clients connect to the address of that socket instead.
-        listen: SocketAddr = "[::]:3142", Field::address;
+        listen: SocketAddr = "[::]:3142", FieldReader::address;
         /// The directory for the site token, node identity and access log. If you change it, add the new directory to
         /// ReadWritePaths= with "systemctl edit imirror".
-        state_dir: PathBuf = unset like "/var/lib/imirror", Field::dir;
+        state_dir: PathBuf = unset like "/var/lib/imirror", FieldReader::dir;
         /// The cache directory. If you change it, add the new directory to ReadWritePaths= with
         /// "systemctl edit imirror".
-        cache_dir: PathBuf = unset like "/var/cache/imirror", Field::dir;
+        cache_dir: PathBuf = unset like "/var/cache/imirror", FieldReader::dir;
         /// The maximum size of the cache, or a share of the file system such as "80%". The node always leaves 5% of the
         /// file system free.
         cache_size: CacheSize = "50GiB",
-            |key| key.text(units::cache_size, "a size such as \"50GiB\", or \"80%\" of the file system");
+            |key| key.text(units::parse_cache_size, "a size such as \"50GiB\", or \"80%\" of the file system");
         /// The amount of memory used to cache small, frequently requested files.
-        memory_size: u64 = "256MiB", Field::size;
+        memory_size: u64 = "256MiB", FieldReader::size;
     }
     also {
         /// The path of the control socket, which `load` fills in.
@@ -75,10 +75,10 @@ section! {
         /// A file that contains the token. Only the user imirror should be able to read it.
         token_file: Option<PathBuf> = unset like "/etc/imirror/token", |_| Ok(None);
         /// Discover other nodes with multicast DNS.
-        mdns: bool = true, Field::flag;
+        mdns: bool = true, FieldReader::flag;
         /// Addresses of nodes that multicast DNS cannot discover, for example ["10.0.0.12:3142"].
-        seeds: Vec<String> = [], |key| key.each(
-            |text| units::seed(text).map(|_| text.to_owned()),
+        seeds: Vec<String> = [], |key| key.each_text(
+            |text| units::parse_seed(text).map(|_| text.to_owned()),
             "another node's host and port such as \"lab2.example.org:3142\" or \"[2001:db8::2]:3142\"",
         );
     }
@@ -89,12 +89,12 @@ section! {
     pub struct Clients in "clients." {
         /// The networks that can use this node. "private" includes loopback, RFC 1918, unique local and link-local
         /// addresses, 100.64.0.0/10, and the networks that this machine is directly connected to.
-        allow: Vec<ClientNetwork> = ["private"], |key| Ok(key.each(
-            units::client_networks,
+        allow: Vec<ClientNetwork> = ["private"], |key| Ok(key.each_text(
+            units::parse_client_networks,
             "\"private\", an address or a network such as \"192.0.2.0/24\"",
         )?.concat());
         /// The ports to which clients can open CONNECT tunnels. Tunnelled traffic is not cached.
-        connect_ports: Vec<u16> = [443, 8443], Field::ports;
+        connect_ports: Vec<u16> = [443, 8443], FieldReader::ports;
     }
 }
 
@@ -104,16 +104,16 @@ section! {
         /// Send all upstream requests through this proxy (default: the environment variables http_proxy, https_proxy
         /// and no_proxy).
         proxy: Option<ParentProxy> = unset like "http://squid.example.org:3128",
-            |key| key.secret(units::parent_proxy, "a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \
+            |key| key.secret(units::parse_parent_proxy, "a single proxy URL: \"http://HOST:PORT\", \"https://HOST:PORT\" or \
              \"http://USER:PASSWORD@HOST:PORT\". PAC files are not supported; use the address that follows \
              `PROXY` in the file. If you have two proxies, use the first, or a host name that resolves to both");
         /// Loopback or link-local servers that clients can reach through the node, for example ["127.0.0.1:8080"].
-        allow: Vec<AllowedDestination> = [], |key| key.each(
-            units::destination,
+        allow: Vec<AllowedDestination> = [], |key| key.each_text(
+            units::parse_destination,
             "an address or network, with an optional port: \"127.0.0.1:8000\", \"10.0.0.0/8\"",
         );
         /// The bandwidth limit for upstream downloads of the whole site, such as "10MiB/s". "0" means no limit.
-        rate_limit: Option<u64> = "0", Field::rate;
+        rate_limit: Option<u64> = "0", FieldReader::rate;
     }
     also {
         /// Hosts that bypass the parent proxy: host names, `.suffixes`, addresses, CIDR ranges or `*`. They can be set
@@ -127,14 +127,14 @@ section! {
     pub struct Freshness in "freshness." {
         /// How often to revalidate repository metadata: on every request ("revalidate"), or at most once in a period
         /// such as "60s".
-        metadata: Window = "revalidate",
-            |key| key.text(units::mutable_window, "\"revalidate\" or a duration such as \"60s\"");
+        metadata: FreshnessWindow = "revalidate",
+            |key| key.text(units::parse_mutable_window, "\"revalidate\" or a duration such as \"60s\"");
         /// How often to revalidate packages: "revalidate", a period such as "60s", or never ("immutable").
-        package: Window = "revalidate",
-            |key| key.text(units::window, "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
+        package: FreshnessWindow = "revalidate",
+            |key| key.text(units::parse_window, "\"revalidate\", \"immutable\" or a duration such as \"60s\"");
         /// How to handle all other content: forward it without caching ("pass"), or cache it under the RFC 9111 rules
         /// for shared caches ("rfc9111").
-        other: OtherContent = "pass", |key| key.text(units::other, "\"pass\" or \"rfc9111\"");
+        other: OtherContent = "pass", |key| key.text(units::parse_other_content, "\"pass\" or \"rfc9111\"");
     }
 }
 
@@ -142,12 +142,12 @@ section! {
     /// Settings for copying popular packages to other nodes.
     pub struct Replication in "replication." {
         /// Copy popular packages to other nodes.
-        enabled: bool = true, Field::flag;
+        enabled: bool = true, FieldReader::flag;
         /// The maximum number of nodes to replicate a package to, including the node that downloaded it.
         max_copies: u8 = 3,
             |key| key.number(|copies| u8::try_from(copies).ok().filter(|copies| *copies > 0), "a number from 1 to 255");
         /// The bandwidth limit for replication. "0" means no limit.
-        rate_limit: Option<u64> = "50MiB/s", Field::rate;
+        rate_limit: Option<u64> = "50MiB/s", FieldReader::rate;
     }
 }
 
@@ -155,20 +155,20 @@ section! {
     /// Settings for the prefetcher, which downloads packages before clients request them.
     pub struct Prefetcher in "helper." {
         /// Enable the prefetcher, which downloads packages before clients request them.
-        enabled: bool = false, Field::flag;
+        enabled: bool = false, FieldReader::flag;
         /// Prefetch new versions of the packages that clients use.
-        popular: bool = true, Field::flag;
+        popular: bool = true, FieldReader::flag;
         /// Also prefetch these packages and their dependencies, for example ["vlc", "gstreamer*"].
-        prepopulate: Vec<String> = [], |key| key.each(|text| Some(text.to_owned()), "package names");
+        prepopulate: Vec<String> = [], |key| key.each_text(|text| Some(text.to_owned()), "package names");
         /// How often to check repositories for new metadata.
         interval: Duration = "1h",
-            |key| key.text(units::nonzero_duration, "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
+            |key| key.text(units::parse_nonzero_duration, "a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"");
         /// Prefetch only during these hours, in local time (default: at any time). The period can span midnight.
         // The start and the end are stored as minutes since midnight.
         window: Option<(u16, u16)> = unset like "01:00-06:00",
-            |key| key.optional(units::day_window, "a time range such as \"01:00-06:00\"");
+            |key| key.optional(units::parse_day_window, "a time range such as \"01:00-06:00\"");
         /// The bandwidth limit for prefetching. "0" means no limit.
-        rate_limit: Option<u64> = "2MiB/s", Field::rate;
+        rate_limit: Option<u64> = "2MiB/s", FieldReader::rate;
     }
 }
 
@@ -176,7 +176,7 @@ section! {
     /// Settings for ICP, which lets a Squid query whether the site has a file.
     pub struct Icp in "icp." {
         /// The address to listen on for ICP queries from Squid (default: ICP is disabled).
-        listen: Option<SocketAddr> = unset like "0.0.0.0:3130", Field::optional_address;
+        listen: Option<SocketAddr> = unset like "0.0.0.0:3130", FieldReader::optional_address;
     }
 }
 
@@ -186,16 +186,16 @@ section! {
     pub struct CentralProxy in "central_proxy." {
         /// The address on which the node accepts clients in place of your central proxy (default: disabled). The proxy
         /// host name that clients use must resolve to the nodes.
-        listen: Option<SocketAddr> = unset like "[::]:3128", Field::optional_address;
+        listen: Option<SocketAddr> = unset like "[::]:3128", FieldReader::optional_address;
         /// The address of the central proxy. "imirror squid-config --kind front" prints the matching Squid
         /// configuration.
         address: Option<HostPort> = unset like "squid.example.org:3129",
-            |key| key.optional(units::proxy_address, "a host and port such as \"squid.example.org:3129\"");
+            |key| key.optional(units::parse_proxy_address, "a host and port such as \"squid.example.org:3129\"");
         /// How the node passes client addresses to the central proxy: "proxy-protocol" or "x-forwarded-for".
         client_address: ClientAddress = "proxy-protocol",
-            |key| key.text(units::client_address, "\"proxy-protocol\" or \"x-forwarded-for\"");
+            |key| key.text(units::parse_client_address, "\"proxy-protocol\" or \"x-forwarded-for\"");
         /// Serve packages only to clients that the central proxy accepts.
-        login_for_packages: bool = false, Field::flag;
+        login_for_packages: bool = false, FieldReader::flag;
     }
 }
 
@@ -203,7 +203,7 @@ impl CentralProxy {
     /// Reads the section and checks that `listen` and `address` are either both set or both unset.
     fn read_checked(written: &mut RawSettings) -> Result<Self, InvalidValue> {
         let read = Self::read(written, "")?;
-        let (key, what) = match (read.listen, &read.address) {
+        let (key, message) = match (read.listen, &read.address) {
             (Some(_), None) => {
                 ("central_proxy.listen", "`address` is missing; set it to the address of the central proxy")
             }
@@ -212,7 +212,7 @@ impl CentralProxy {
             }
             _ => return Ok(read),
         };
-        Err(written.report_problem(key, format!("[central_proxy]: {what}")))
+        Err(written.report_problem(key, format!("[central_proxy]: {message}")))
     }
 }
 
@@ -221,7 +221,7 @@ section! {
     pub struct Log in "log." {
         /// The format of access.log in the state directory: "squid", "combined", "json" or "off".
         access: AccessLog = "squid",
-            |key| key.text(units::access_log, "\"squid\", \"combined\", \"json\" or \"off\"");
+            |key| key.text(units::parse_access_log, "\"squid\", \"combined\", \"json\" or \"off\"");
     }
 }
 
@@ -232,18 +232,18 @@ section! {
         /// next mirror.
         // The URLs are stored without a trailing slash. The list is empty if `metalink` supplies the mirrors.
         upstreams: Vec<String> = unset like ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"],
-            |key| key.each(
-                units::base_url,
+            |key| key.each_text(
+                units::parse_base_url,
                 "base URLs such as \"https://example.org/fedora\", with a valid port and no user name or query string",
             );
         /// The URL of a mirror list to use instead of "upstreams". The list is refreshed every hour.
         metalink: Option<String> = unset like "https://mirrors.example.org/metalink?repo=fedora-42&arch=x86_64",
             |key| key.optional(
-                units::http_url,
+                units::parse_http_url,
                 "a URL such as \"https://example.org/metalink?repo=fedora-41&arch=x86_64\", without a user name",
             );
         /// A file of OpenPGP keys. Metadata is served only if one of these keys signed it. Requires gpgv or sqv.
-        keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", Field::file;
+        keyring: Option<PathBuf> = unset like "/etc/pki/rpm-gpg/lab.asc", FieldReader::file;
     }
 }
 
@@ -259,20 +259,20 @@ impl Repo {
         let (upstreams, metalink) = (format!("repos.{name}.upstreams"), format!("repos.{name}.metalink"));
         let has_upstreams = written.settings.contains_key(&upstreams);
         if !units::is_repo_name(name) {
-            let what = format!(
+            let message = format!(
                 "[repos.{name}]: a repository name can contain only letters, digits, `-`, `_` and `+`, and cannot be `HTTPS`"
             );
-            return Err(written.report_problem(if has_upstreams { &upstreams } else { &metalink }, what));
+            return Err(written.report_problem(if has_upstreams { &upstreams } else { &metalink }, message));
         }
         let repo = Self::read(written, &format!("repos.{name}."))?;
-        let (key, what) = match (&repo.metalink, has_upstreams) {
+        let (key, message) = match (&repo.metalink, has_upstreams) {
             (Some(_), true) => (metalink, "set either `metalink` or `upstreams`, not both"),
             (None, _) if repo.upstreams.is_empty() => {
                 (upstreams, "`upstreams` must list at least one mirror, unless `metalink` is set")
             }
             _ => return Ok(repo),
         };
-        Err(written.report_problem(&key, format!("[repos.{name}]: {what}")))
+        Err(written.report_problem(&key, format!("[repos.{name}]: {message}")))
     }
 }
 
@@ -307,7 +307,7 @@ impl ClientNetwork {
         let is_lan = |net: &IpNet| net.prefix_len() >= if net.addr().is_ipv4() { 8 } else { 32 };
         match self {
             Self::Net(net) => net.contains(&address),
-            Self::Neighbours => net::interfaces().iter().any(|net| is_lan(net) && net.contains(&address)),
+            Self::Neighbours => net::interface_networks().iter().any(|net| is_lan(net) && net.contains(&address)),
         }
     }
 }
@@ -318,9 +318,9 @@ impl Clients {
     }
 
     /// Returns an `allow = [...]` configuration line that adds `addresses` to the currently allowed networks.
-    pub fn with(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
+    pub fn describe_with(&self, addresses: impl IntoIterator<Item = IpAddr>) -> String {
         let private = match self.allow.contains(&ClientNetwork::Neighbours) {
-            true => units::client_networks("private").unwrap_or_default(),
+            true => units::parse_client_networks("private").unwrap_or_default(),
             false => Vec::new(),
         };
         let word = (!private.is_empty()).then(|| "private".to_owned());
@@ -385,7 +385,7 @@ impl AllowedDestination {
 
 /// How long a cached response is served without revalidation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Window {
+pub enum FreshnessWindow {
     /// Revalidate on every request. Concurrent requests share one revalidation.
     Revalidate,
     /// Treat the response as fresh for this long after the last revalidation.

@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use toml::de::{DeTable, DeValue};
 
-use super::{Key, Kind, keys};
+use super::{Key, ValueKind, keys};
 
 /// The origin of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
+pub enum SettingOrigin {
     Default,
     /// A default that was computed for this machine. The string explains how.
     Derived(String),
@@ -25,7 +25,7 @@ pub enum Origin {
 
 /// A raw configuration value that has not been validated yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Value {
+pub enum RawValue {
     Text(String),
     Number(i64),
     Flag(bool),
@@ -35,14 +35,14 @@ pub enum Value {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
-    pub value: Value,
-    pub origin: Origin,
+    pub value: RawValue,
+    pub origin: SettingOrigin,
 }
 
 /// A configuration error with its location. `Display` gives a single line that contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    pub origin: Origin,
+pub struct ConfigProblem {
+    pub origin: SettingOrigin,
     pub message: String,
 }
 
@@ -51,8 +51,8 @@ pub struct Problem {
 pub struct RawSettings {
     pub settings: BTreeMap<String, Setting>,
     /// The location of each `repos.NAME` section in the files, including empty sections.
-    pub repos: BTreeMap<String, Origin>,
-    pub problems: Vec<Problem>,
+    pub repos: BTreeMap<String, SettingOrigin>,
+    pub problems: Vec<ConfigProblem>,
     /// Possible mistakes that do not prevent the node from starting.
     pub warnings: Vec<String>,
 }
@@ -61,39 +61,39 @@ impl RawSettings {
     /// Returns the defaults that do not depend on the machine.
     pub fn defaults() -> Self {
         let mut written = Self::default();
-        for key in keys::all().filter(|key| !key.default.is_empty()) {
+        for key in keys::all_keys().filter(|key| !key.default.is_empty()) {
             match read_value(key.kind(), key.default) {
-                Some(value) => written.set(key.name, value, Origin::Default),
+                Some(value) => written.set(key.name, value, SettingOrigin::Default),
                 None => debug_assert!(false, "the default of {} is malformed", key.name),
             }
         }
         written
     }
 
-    pub fn set(&mut self, key: &str, value: Value, origin: Origin) {
+    pub fn set(&mut self, key: &str, value: RawValue, origin: SettingOrigin) {
         self.settings.insert(key.to_owned(), Setting { value, origin });
     }
 
     /// Adds the settings from the TOML document `text`. `path` is used only to record their origin.
     pub fn read_toml(&mut self, path: &Path, text: &str) {
         let path: Arc<Path> = path.into();
-        let mut file = File { path, text, written: self };
+        let mut file = TomlReader { path, text, settings: self };
         match DeTable::parse(text) {
-            Ok(table) => file.table("", table.get_ref()),
+            Ok(table) => file.read_table("", table.get_ref()),
             Err(error) => {
                 let at = error.span().map_or(text.len(), |span| span.start);
-                let mut what = format!("invalid TOML: {}", error.message().lines().collect::<Vec<_>>().join(", "));
+                let mut message = format!("invalid TOML: {}", error.message().lines().collect::<Vec<_>>().join(", "));
                 if let Some(key) =
-                    error.span().and_then(|key| text.get(key)).filter(|_| what.ends_with("duplicate key"))
+                    error.span().and_then(|key| text.get(key)).filter(|_| message.ends_with("duplicate key"))
                 {
-                    what += &format!(" `{key}`");
+                    message += &format!(" `{key}`");
                 }
                 let before = text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |end| end + 1);
                 if text[before..].lines().next().is_some_and(|line| line.contains(['“', '”', '„', '‘', '’']))
                 {
-                    what += "; the line has curly quotes, so replace them with \"";
+                    message += "; the line has curly quotes, so replace them with \"";
                 }
-                file.problem(at, what);
+                file.report_problem(at, message);
             }
         }
     }
@@ -101,12 +101,13 @@ impl RawSettings {
     /// Adds the settings from `IMIRROR_*` environment variables. An unknown variable causes only a warning, because
     /// another program may have set it. For example, Kubernetes derives `IMIRROR_PORT` from the name of a service.
     pub fn read_variables(&mut self, variables: &BTreeMap<String, String>) {
-        const OTHERS: [&str; 4] = ["IMIRROR_BIN", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
-        let known: BTreeMap<String, &Key> = keys::all().map(|key| (keys::variable(key.name), key)).collect();
+        const NON_KEY_VARIABLES: [&str; 4] = ["IMIRROR_BIN", "IMIRROR_CONFIG", "IMIRROR_LOG", "IMIRROR_SOCKET"];
+        let valid_keys: BTreeMap<String, &Key> =
+            keys::all_keys().map(|key| (keys::variable_name(key.name), key)).collect();
         for (variable, text) in variables.iter().filter(|(name, _)| name.starts_with("IMIRROR_")) {
-            match known.get(variable) {
-                Some(key) => self.read_text(key.name, text, Origin::Variable(variable.clone())),
-                None if OTHERS.contains(&variable.as_str()) => {}
+            match valid_keys.get(variable) {
+                Some(key) => self.read_text(key.name, text, SettingOrigin::Variable(variable.clone())),
+                None if NON_KEY_VARIABLES.contains(&variable.as_str()) => {}
                 None => self.read_repo_variable(variable, text),
             }
         }
@@ -116,40 +117,42 @@ impl RawSettings {
     fn read_repo_variable(&mut self, variable: &str, text: &str) {
         let name = variable.strip_prefix("IMIRROR_REPOS_").and_then(|rest| rest.rsplit_once('_'));
         match name.map(|(repo, key)| format!("repos.{}.{}", repo.to_lowercase(), key.to_lowercase())) {
-            Some(key) if keys::find(&key).is_some() => self.read_text(&key, text, Origin::Variable(variable.into())),
+            Some(key) if keys::find_key(&key).is_some() => {
+                self.read_text(&key, text, SettingOrigin::Variable(variable.into()))
+            }
             _ => self.warnings.push(format!("ignoring the unknown environment variable {variable}")),
         }
     }
 
     /// Adds one setting from a variable or a flag. The value can be TOML or plain text, with commas between list items.
-    pub fn read_text(&mut self, name: &str, text: &str, origin: Origin) {
-        let Some(key) = keys::find(name) else {
-            let what = match &keys::keys_in_section(name)[..] {
-                [] => unknown(name),
+    pub fn read_text(&mut self, name: &str, text: &str, origin: SettingOrigin) {
+        let Some(key) = keys::find_key(name) else {
+            let message = match &keys::keys_in_section(name)[..] {
+                [] => unknown_key_message(name),
                 keys => format!("`{name}` is a section, not a key. Its keys are: {}", keys.join(", ")),
             };
-            return self.problems.push(Problem { origin, message: what });
+            return self.problems.push(ConfigProblem { origin, message });
         };
         match read_value(key.kind(), text) {
             Some(value) => self.set(name, value, origin),
             None => {
-                let what = format!("`{name}`: expected {}", expected(key.kind()));
-                self.problems.push(Problem { origin, message: what });
+                let message = format!("`{name}`: expected {}", describe_kind(key.kind()));
+                self.problems.push(ConfigProblem { origin, message });
             }
         }
     }
 }
 
 /// The state for reading one configuration file.
-struct File<'a> {
+struct TomlReader<'a> {
     path: Arc<Path>,
     text: &'a str,
-    written: &'a mut RawSettings,
+    settings: &'a mut RawSettings,
 }
 
-impl File<'_> {
+impl TomlReader<'_> {
     /// Adds the settings in a TOML table whose full name is `section`.
-    fn table(&mut self, section: &str, table: &DeTable<'_>) {
+    fn read_table(&mut self, section: &str, table: &DeTable<'_>) {
         for (name, value) in table {
             let at = name.span().start;
             let full = match section {
@@ -158,111 +161,114 @@ impl File<'_> {
             };
             match value.get_ref() {
                 _ if section == "repos" && name.get_ref().contains('.') => {
-                    self.problem(at, format!("`{full}`: a repository name cannot contain a dot"));
+                    self.report_problem(at, format!("`{full}`: a repository name cannot contain a dot"));
                 }
                 DeValue::Table(inner) if full == "repos" || section == "repos" || keys::is_section(&full) => {
                     if section == "repos" {
-                        let origin = self.origin(at);
-                        self.written.repos.insert(full.clone(), origin);
+                        let origin = self.origin_at(at);
+                        self.settings.repos.insert(full.clone(), origin);
                     }
-                    self.table(&full, inner);
+                    self.read_table(&full, inner);
                 }
-                other => self.setting(&full, other, at),
+                other => self.read_setting(&full, other, at),
             }
         }
     }
 
-    fn setting(&mut self, name: &str, value: &DeValue<'_>, at: usize) {
-        let Some(key) = keys::find(name) else {
+    fn read_setting(&mut self, name: &str, value: &DeValue<'_>, at: usize) {
+        let Some(key) = keys::find_key(name) else {
             let is_section = !keys::keys_in_section(name).is_empty();
-            let mut what =
-                if is_section { format!("`{name}` is a section, so write it as [{name}]") } else { unknown(name) };
-            if keys::suggest(name).is_some_and(|key| name.split_once('.').is_some_and(|(_, last)| last == key)) {
-                what += " Move it above the first [section]";
+            let mut message = if is_section {
+                format!("`{name}` is a section, so write it as [{name}]")
+            } else {
+                unknown_key_message(name)
+            };
+            if keys::suggest_key(name).is_some_and(|key| name.split_once('.').is_some_and(|(_, last)| last == key)) {
+                message += " Move it above the first [section]";
             }
-            return self.problem(at, what);
+            return self.report_problem(at, message);
         };
         match convert_value(key.kind(), value) {
             Some(value) => {
-                let origin = self.origin(at);
-                self.written.set(name, value, origin);
+                let origin = self.origin_at(at);
+                self.settings.set(name, value, origin);
             }
             None => {
                 let found = value.type_str();
-                self.problem(at, format!("`{name}`: expected {}, found {found}", expected(key.kind())));
+                self.report_problem(at, format!("`{name}`: expected {}, found {found}", describe_kind(key.kind())));
             }
         }
     }
 
-    fn problem(&mut self, at: usize, what: String) {
-        let origin = self.origin(at);
-        self.written.problems.push(Problem { origin, message: what });
+    fn report_problem(&mut self, at: usize, message: String) {
+        let origin = self.origin_at(at);
+        self.settings.problems.push(ConfigProblem { origin, message });
     }
 
-    fn origin(&self, at: usize) -> Origin {
+    fn origin_at(&self, at: usize) -> SettingOrigin {
         let before = self.text.as_bytes().get(..at).unwrap_or(self.text.as_bytes());
-        Origin::File(self.path.clone(), before.iter().filter(|b| **b == b'\n').count() + 1)
+        SettingOrigin::File(self.path.clone(), before.iter().filter(|b| **b == b'\n').count() + 1)
     }
 }
 
-fn unknown(name: &str) -> String {
-    match keys::suggest(name) {
+fn unknown_key_message(name: &str) -> String {
+    match keys::suggest_key(name) {
         Some(nearest) => format!("unknown key `{name}`; did you mean `{nearest}`?"),
         None => format!("unknown key `{name}`; `imirror config` lists all keys"),
     }
 }
 
-fn expected(kind: Kind) -> &'static str {
+fn describe_kind(kind: ValueKind) -> &'static str {
     match kind {
-        Kind::Text => "a quoted string",
-        Kind::Number => "a number",
-        Kind::Flag => "true or false",
-        Kind::Texts => "a list of strings, [\"…\", \"…\"]",
-        Kind::Numbers => "a list of numbers, [1, 2]",
+        ValueKind::Text => "a quoted string",
+        ValueKind::Number => "a number",
+        ValueKind::Flag => "true or false",
+        ValueKind::Texts => "a list of strings, [\"…\", \"…\"]",
+        ValueKind::Numbers => "a list of numbers, [1, 2]",
     }
 }
 
 /// Converts a TOML value, or returns `None` if it does not have the type `kind`.
-fn convert_value(kind: Kind, value: &DeValue<'_>) -> Option<Value> {
+fn convert_value(kind: ValueKind, value: &DeValue<'_>) -> Option<RawValue> {
     let number = |value: &DeValue<'_>| {
         let number = value.as_integer()?;
         i64::from_str_radix(&number.as_str().replace('_', ""), number.radix()).ok()
     };
     match kind {
-        Kind::Text => value.as_str().map(|text| Value::Text(text.to_owned())),
-        Kind::Number => number(value).map(Value::Number),
-        Kind::Flag => value.as_bool().map(Value::Flag),
-        Kind::Texts => {
+        ValueKind::Text => value.as_str().map(|text| RawValue::Text(text.to_owned())),
+        ValueKind::Number => number(value).map(RawValue::Number),
+        ValueKind::Flag => value.as_bool().map(RawValue::Flag),
+        ValueKind::Texts => {
             let items = value.as_array()?.iter();
-            items.map(|item| item.get_ref().as_str().map(str::to_owned)).collect::<Option<_>>().map(Value::Texts)
+            items.map(|item| item.get_ref().as_str().map(str::to_owned)).collect::<Option<_>>().map(RawValue::Texts)
         }
-        Kind::Numbers => {
+        ValueKind::Numbers => {
             let items = value.as_array()?.iter();
-            items.map(|item| number(item.get_ref())).collect::<Option<_>>().map(Value::Numbers)
+            items.map(|item| number(item.get_ref())).collect::<Option<_>>().map(RawValue::Numbers)
         }
     }
 }
 
 /// Parses a value that does not come from a file. It can use TOML syntax or be unquoted.
-fn read_value(kind: Kind, text: &str) -> Option<Value> {
+fn read_value(kind: ValueKind, text: &str) -> Option<RawValue> {
     let text = text.trim();
     let in_toml = DeValue::parse(text).ok().and_then(|value| convert_value(kind, value.get_ref()));
     let items = || text.split(',').map(str::trim).filter(|item| !item.is_empty());
     in_toml.or_else(|| match kind {
-        Kind::Text => Some(Value::Text(text.to_owned())),
-        Kind::Number => None,
-        Kind::Flag => match text {
-            "1" | "yes" | "on" => Some(Value::Flag(true)),
-            "0" | "no" | "off" | "" => Some(Value::Flag(false)),
+        ValueKind::Text => Some(RawValue::Text(text.to_owned())),
+        ValueKind::Number => None,
+        ValueKind::Flag => match text {
+            "1" | "yes" | "on" => Some(RawValue::Flag(true)),
+            "0" | "no" | "off" | "" => Some(RawValue::Flag(false)),
             _ => None,
         },
-        Kind::Texts if text.starts_with('[') => None,
-        Kind::Texts => Some(Value::Texts(items().map(str::to_owned).collect())),
-        Kind::Numbers => items().map(|item| item.parse().ok()).collect::<Option<_>>().map(Value::Numbers),
+        ValueKind::Texts if text.starts_with('[') => None,
+        ValueKind::Texts => Some(RawValue::Texts(items().map(str::to_owned).collect())),
+        ValueKind::Numbers => items().map(|item| item.parse().ok()).collect::<Option<_>>().map(RawValue::Numbers),
     })
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for SettingOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Default => f.write_str("default"),
@@ -274,14 +280,14 @@ impl fmt::Display for Origin {
     }
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.origin, self.message)
     }
 }
 
 /// Formats the value in TOML syntax.
-impl fmt::Display for Value {
+impl fmt::Display for RawValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let toml = match self {
             Self::Text(text) => toml::Value::from(text.as_str()),
@@ -364,7 +370,7 @@ mod tests {
             ("lag", "flag --set: unknown key `lag`; did you mean `log`?"),
         ] {
             let mut written = RawSettings::default();
-            written.read_text(name, "zz", Origin::Flag("--set".into()));
+            written.read_text(name, "zz", SettingOrigin::Flag("--set".into()));
             assert_eq!(written.problems.iter().map(ToString::to_string).collect::<Vec<_>>(), [problem]);
         }
     }
@@ -377,7 +383,7 @@ mod tests {
         let variables =
             [("IMIRROR_NAME", "c"), ("IMIRROR_REPOS_SUSE_UPSTREAMS", "http://a, http://b"), ("IMIRROR_X", "")];
         written.read_variables(&variables.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
-        written.read_text("site.mdns", "no", Origin::Flag("--set".into()));
+        written.read_text("site.mdns", "no", SettingOrigin::Flag("--set".into()));
         let shown = |key: &str| {
             let setting = &written.settings[key];
             format!("{} ({})", setting.value, setting.origin)
@@ -400,7 +406,7 @@ mod tests {
         fn arbitrary_input_does_not_panic(text in "\\PC{0,60}", toml in "[\\[\\]a-z.=\"' \n0-9{},#é]{0,60}") {
             for text in [&text, &toml] {
                 problems(text);
-                for kind in [Kind::Text, Kind::Number, Kind::Flag, Kind::Texts, Kind::Numbers] {
+                for kind in [ValueKind::Text, ValueKind::Number, ValueKind::Flag, ValueKind::Texts, ValueKind::Numbers] {
                     let _ = read_value(kind, text);
                 }
             }
@@ -408,8 +414,8 @@ mod tests {
 
         #[test]
         fn displayed_value_parses_to_the_same_value(texts in proptest::collection::vec(".*", 0..4)) {
-            let value = Value::Texts(texts);
-            prop_assert_eq!(read_value(Kind::Texts, &value.to_string()), Some(value));
+            let value = RawValue::Texts(texts);
+            prop_assert_eq!(read_value(ValueKind::Texts, &value.to_string()), Some(value));
         }
     }
 }

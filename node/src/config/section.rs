@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::raw::{Origin, Problem, RawSettings, Value};
+use super::raw::{ConfigProblem, RawSettings, RawValue, SettingOrigin};
 use super::units;
 
 /// The TOML type of a key's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ValueKind {
     Text,
     Number,
     Flag,
@@ -31,18 +31,18 @@ pub struct Key {
 
 impl Key {
     /// Returns the text for the example file: the default, or else the example.
-    pub fn shown(&self) -> &'static str {
+    pub fn displayed_default(&self) -> &'static str {
         if self.default.is_empty() { self.example } else { self.default }
     }
 
     /// Infers the key's type from its default or example value.
-    pub fn kind(&self) -> Kind {
-        match self.shown().as_bytes() {
-            [b'"', ..] => Kind::Text,
-            [b'[', b'0'..=b'9', ..] => Kind::Numbers,
-            [b'[', ..] => Kind::Texts,
-            [b'0'..=b'9', ..] => Kind::Number,
-            _ => Kind::Flag,
+    pub fn kind(&self) -> ValueKind {
+        match self.displayed_default().as_bytes() {
+            [b'"', ..] => ValueKind::Text,
+            [b'[', b'0'..=b'9', ..] => ValueKind::Numbers,
+            [b'[', ..] => ValueKind::Texts,
+            [b'0'..=b'9', ..] => ValueKind::Number,
+            _ => ValueKind::Flag,
         }
     }
 }
@@ -85,7 +85,7 @@ macro_rules! section {
             /// Parses the section. All keys are read even after a failure, so that one run reports as many problems as
             /// possible. `place` is prepended to the key names.
             fn read(written: &mut RawSettings, place: &str) -> Result<Self, InvalidValue> {
-                $( let $key = Field::read::<$type>(
+                $( let $key = FieldReader::read::<$type>(
                     written,
                     format!("{place}{}", concat!($prefix, stringify!($key))),
                     $read,
@@ -115,28 +115,28 @@ pub(super) use {default, section};
 pub(super) struct InvalidValue;
 
 /// Gives a key's parser access to the raw value, and records any problem with it.
-pub(super) struct Field<'a> {
-    written: &'a mut RawSettings,
+pub(super) struct FieldReader<'a> {
+    settings: &'a mut RawSettings,
     name: String,
 }
 
-impl<'a> Field<'a> {
+impl<'a> FieldReader<'a> {
     pub(super) fn read<T>(
         written: &'a mut RawSettings,
         name: String,
         read: impl FnOnce(&mut Self) -> Result<T, InvalidValue>,
     ) -> Result<T, InvalidValue> {
-        read(&mut Self { written, name })
+        read(&mut Self { settings: written, name })
     }
 
-    fn value(&self) -> Option<&Value> {
-        self.written.settings.get(&self.name).map(|setting| &setting.value)
+    fn value(&self) -> Option<&RawValue> {
+        self.settings.settings.get(&self.name).map(|setting| &setting.value)
     }
 
     /// Parses a string value. If `parse` fails, `expected` describes the valid values in the error message.
     pub(super) fn text<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<T, InvalidValue> {
         let text = self.raw_text().unwrap_or_default();
-        parse(&text).ok_or_else(|| self.invalid(&text, expected))
+        parse(&text).ok_or_else(|| self.invalid_value(&text, expected))
     }
 
     /// Parses a string value, or returns `None` if the key is unset.
@@ -149,13 +149,17 @@ impl<'a> Field<'a> {
     }
 
     /// Parses each string in a list.
-    pub(super) fn each<T>(&mut self, parse: fn(&str) -> Option<T>, expected: &str) -> Result<Vec<T>, InvalidValue> {
+    pub(super) fn each_text<T>(
+        &mut self,
+        parse: fn(&str) -> Option<T>,
+        expected: &str,
+    ) -> Result<Vec<T>, InvalidValue> {
         let texts = match self.value() {
-            Some(Value::Texts(texts)) => texts.clone(),
+            Some(RawValue::Texts(texts)) => texts.clone(),
             _ => Vec::new(),
         };
         let parsed: Result<Vec<T>, String> = texts.into_iter().map(|text| parse(&text).ok_or(text)).collect();
-        parsed.map_err(|text| self.invalid(&text, expected))
+        parsed.map_err(|text| self.invalid_value(&text, expected))
     }
 
     /// Parses a string that may contain a password, so the error message omits it. An empty string counts as unset.
@@ -166,83 +170,83 @@ impl<'a> Field<'a> {
     ) -> Result<Option<T>, InvalidValue> {
         match self.raw_text().filter(|text| !text.is_empty()).map(|text| parse(&text)) {
             None => Ok(None),
-            Some(None) => Err(self.problem(format!("`{}`: expected {expected}", self.name))),
+            Some(None) => Err(self.report_problem(format!("`{}`: expected {expected}", self.name))),
             Some(value) => Ok(value),
         }
     }
 
     pub(super) fn number<T>(&mut self, parse: fn(i64) -> Option<T>, expected: &str) -> Result<T, InvalidValue> {
         let number = match self.value() {
-            Some(Value::Number(number)) => parse(*number),
+            Some(RawValue::Number(number)) => parse(*number),
             _ => None,
         };
-        number.ok_or_else(|| self.problem(format!("`{}`: expected {expected}", self.name)))
+        number.ok_or_else(|| self.report_problem(format!("`{}`: expected {expected}", self.name)))
     }
 
     pub(super) fn ports(&mut self) -> Result<Vec<u16>, InvalidValue> {
         let numbers = match self.value() {
-            Some(Value::Numbers(numbers)) => numbers.clone(),
+            Some(RawValue::Numbers(numbers)) => numbers.clone(),
             _ => Vec::new(),
         };
         let port = |number: i64| u16::try_from(number).ok().filter(|port| *port > 0).ok_or(number);
         let ports: Result<Vec<u16>, i64> = numbers.into_iter().map(port).collect();
-        ports.map_err(|number| self.invalid(&number.to_string(), "ports from 1 to 65535"))
+        ports.map_err(|number| self.invalid_value(&number.to_string(), "ports from 1 to 65535"))
     }
 
     pub(super) fn flag(&mut self) -> Result<bool, InvalidValue> {
-        Ok(self.value() == Some(&Value::Flag(true)))
+        Ok(self.value() == Some(&RawValue::Flag(true)))
     }
 
     pub(super) fn dir(&mut self) -> Result<PathBuf, InvalidValue> {
-        self.text(units::dir, "a directory path such as \"/srv/imirror\", without `~`")
+        self.text(units::parse_dir, "a directory path such as \"/srv/imirror\", without `~`")
     }
 
     /// Parses an optional absolute file path.
     pub(super) fn file(&mut self) -> Result<Option<PathBuf>, InvalidValue> {
-        self.optional(units::file, "an absolute file path")
+        self.optional(units::parse_file, "an absolute file path")
     }
 
     pub(super) fn size(&mut self) -> Result<u64, InvalidValue> {
-        self.text(units::size, "a size with a unit, such as \"50GiB\" or \"200MB\"")
+        self.text(units::parse_size, "a size with a unit, such as \"50GiB\" or \"200MB\"")
     }
 
     pub(super) fn rate(&mut self) -> Result<Option<u64>, InvalidValue> {
-        self.text(units::rate, "a rate such as \"50MiB/s\", or \"0\" for no limit")
+        self.text(units::parse_rate, "a rate such as \"50MiB/s\", or \"0\" for no limit")
     }
 
     pub(super) fn address(&mut self) -> Result<SocketAddr, InvalidValue> {
-        self.text(|text| text.parse().ok(), ADDRESS)
+        self.text(|text| text.parse().ok(), EXPECTED_ADDRESS)
     }
 
     pub(super) fn optional_address(&mut self) -> Result<Option<SocketAddr>, InvalidValue> {
-        self.optional(|text| text.parse().ok(), ADDRESS)
+        self.optional(|text| text.parse().ok(), EXPECTED_ADDRESS)
     }
 
     fn raw_text(&self) -> Option<String> {
         match self.value() {
-            Some(Value::Text(text)) => Some(text.clone()),
+            Some(RawValue::Text(text)) => Some(text.clone()),
             _ => None,
         }
     }
 
-    fn invalid(&mut self, value: &str, expected: &str) -> InvalidValue {
-        self.problem(format!("`{}` = {value:?}: expected {expected}", self.name))
+    fn invalid_value(&mut self, value: &str, expected: &str) -> InvalidValue {
+        self.report_problem(format!("`{}` = {value:?}: expected {expected}", self.name))
     }
 
-    fn problem(&mut self, what: String) -> InvalidValue {
-        self.written.report_problem(&self.name, what)
+    fn report_problem(&mut self, message: String) -> InvalidValue {
+        self.settings.report_problem(&self.name, message)
     }
 }
 
-const ADDRESS: &str = "an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"";
+const EXPECTED_ADDRESS: &str = "an address and port such as \"[::]:3142\" or \"192.0.2.1:3142\"";
 
 impl RawSettings {
     /// Records a problem at the location where `key` was set. If a repository key is missing, the location is the
     /// header of that repository's section.
-    pub(super) fn report_problem(&mut self, key: &str, what: String) -> InvalidValue {
+    pub(super) fn report_problem(&mut self, key: &str, message: String) -> InvalidValue {
         let section = || self.repos.get(key.rsplit_once('.')?.0);
         let origin = self.settings.get(key).map(|setting| &setting.origin).or_else(section).cloned();
-        self.problems.push(Problem { origin: origin.unwrap_or(Origin::Default), message: what });
+        self.problems.push(ConfigProblem { origin: origin.unwrap_or(SettingOrigin::Default), message });
         InvalidValue
     }
 }

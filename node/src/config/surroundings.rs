@@ -40,7 +40,7 @@ impl ProcessEnvironment {
 
     /// Returns the `imirror` directory under the XDG base directory in the variable `name`. If the variable is unset or
     /// relative, `fallback` under the home directory is the base.
-    fn xdg(&self, name: &str, fallback: &str) -> PathBuf {
+    fn xdg_dir(&self, name: &str, fallback: &str) -> PathBuf {
         let set = self.variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
         let home = || PathBuf::from(self.variable("HOME").unwrap_or("/tmp"));
         set.unwrap_or_else(|| home().join(fallback)).join("imirror")
@@ -48,16 +48,16 @@ impl ProcessEnvironment {
 
     /// Returns the default configuration files: the main file, then the drop-ins. Later files override earlier ones. If
     /// an unprivileged user has their own files, those replace the system-wide files.
-    pub(super) fn files(&self) -> Vec<PathBuf> {
+    pub(super) fn config_files(&self) -> Vec<PathBuf> {
         let machine = self.root.join("etc/imirror");
-        let own = (!self.is_root).then(|| self.xdg("XDG_CONFIG_HOME", ".config"));
+        let own = (!self.is_root).then(|| self.xdg_dir("XDG_CONFIG_HOME", ".config"));
         let found = own.into_iter().chain([machine]).map(|dir| files_in(&dir)).find(|files| !files.is_empty());
         found.unwrap_or_default()
     }
 
     /// Returns the default directories. Those that systemd created for the service take precedence. Otherwise, root and
     /// users with write access get the system directories, and other users get their XDG directories.
-    pub(super) fn dirs(&self) -> DefaultDirs {
+    pub(super) fn default_dirs(&self) -> DefaultDirs {
         let systemd = |name: &str| {
             let first = self.variable(name)?.split(':').next()?;
             Some(PathBuf::from(first))
@@ -66,12 +66,13 @@ impl ProcessEnvironment {
             let path = self.root.join(path);
             if self.is_root || is_writable(&path) { path } else { own() }
         };
-        let state = || self.xdg("XDG_STATE_HOME", ".local/state");
-        let run = || if self.variable("XDG_RUNTIME_DIR").is_some() { self.xdg("XDG_RUNTIME_DIR", "") } else { state() };
+        let state = || self.xdg_dir("XDG_STATE_HOME", ".local/state");
+        let run =
+            || if self.variable("XDG_RUNTIME_DIR").is_some() { self.xdg_dir("XDG_RUNTIME_DIR", "") } else { state() };
         DefaultDirs {
             state: systemd("STATE_DIRECTORY").unwrap_or_else(|| machine("var/lib/imirror", &state)),
             cache: systemd("CACHE_DIRECTORY")
-                .unwrap_or_else(|| machine("var/cache/imirror", &|| self.xdg("XDG_CACHE_HOME", ".cache"))),
+                .unwrap_or_else(|| machine("var/cache/imirror", &|| self.xdg_dir("XDG_CACHE_HOME", ".cache"))),
             run: systemd("RUNTIME_DIRECTORY").unwrap_or_else(|| machine("run/imirror", &run)),
         }
     }

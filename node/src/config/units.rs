@@ -10,12 +10,12 @@ use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 
 use super::{
-    AccessLog, AllowedDestination, CacheSize, ClientAddress, ClientNetwork, HostPort, OtherContent, ParentProxy,
-    Secret, Window,
+    AccessLog, AllowedDestination, CacheSize, ClientAddress, ClientNetwork, FreshnessWindow, HostPort, OtherContent,
+    ParentProxy, Secret,
 };
 
 /// The units for sizes. A size is displayed in the first unit that divides it exactly.
-const UNITS: [(&str, u64); 13] = [
+const SIZE_UNITS: [(&str, u64); 13] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -35,13 +35,13 @@ const UNITS: [(&str, u64); 13] = [
 const UNITLESS_MIN: u64 = 1000;
 
 /// Parses a size such as `50GiB`, `1.5 TB`, `1000000` or `0` into bytes.
-pub fn size(text: &str) -> Option<u64> {
+pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = (&text[..end], text[end..].trim());
     let factor = match unit {
         "kB" | "KB" => 1000,
-        unit => UNITS.iter().find(|(name, _)| *name == unit)?.1,
+        unit => SIZE_UNITS.iter().find(|(name, _)| *name == unit)?.1,
     };
     if let Ok(whole) = number.parse::<u64>() {
         if unit.is_empty() && (1..UNITLESS_MIN).contains(&whole) {
@@ -56,7 +56,7 @@ pub fn size(text: &str) -> Option<u64> {
 
 /// Formats a size in the largest binary unit that represents it exactly.
 pub fn format_size(bytes: u64) -> String {
-    let (unit, factor) = UNITS.into_iter().find(|(_, factor)| bytes.is_multiple_of(*factor)).unwrap_or(("B", 1));
+    let (unit, factor) = SIZE_UNITS.into_iter().find(|(_, factor)| bytes.is_multiple_of(*factor)).unwrap_or(("B", 1));
     match bytes {
         0 => "0".into(),
         _ => format!("{}{unit}", bytes / factor),
@@ -64,36 +64,36 @@ pub fn format_size(bytes: u64) -> String {
 }
 
 /// Parses a non-zero size, or a percentage of the file system such as `80%`.
-pub fn cache_size(text: &str) -> Option<CacheSize> {
+pub fn parse_cache_size(text: &str) -> Option<CacheSize> {
     match text.trim().strip_suffix('%') {
         Some(percent) => match percent.trim().parse() {
             Ok(percent @ 1..=100) => Some(CacheSize::Percent(percent)),
             _ => None,
         },
-        None => size(text).filter(|bytes| *bytes > 0).map(CacheSize::Bytes),
+        None => parse_size(text).filter(|bytes| *bytes > 0).map(CacheSize::Bytes),
     }
 }
 
 /// Parses a directory path. A leading `~` is rejected, because it would not be expanded as it is in a shell.
-pub fn dir(text: &str) -> Option<PathBuf> {
+pub fn parse_dir(text: &str) -> Option<PathBuf> {
     (!text.trim().is_empty() && !text.starts_with('~')).then(|| text.into())
 }
 
 /// Parses a file path, which must be absolute.
-pub fn file(text: &str) -> Option<PathBuf> {
+pub fn parse_file(text: &str) -> Option<PathBuf> {
     Some(PathBuf::from(text)).filter(|path| path.is_absolute())
 }
 
 /// Parses a rate such as `2MiB/s` into bytes per second. `0` means unlimited and gives `Some(None)`.
 #[allow(clippy::option_option)] // As in all of these parsers, the outer `Option` reports validity.
-pub fn rate(text: &str) -> Option<Option<u64>> {
+pub fn parse_rate(text: &str) -> Option<Option<u64>> {
     let text = text.trim();
-    let bytes = size(text.strip_suffix("/s").unwrap_or(text))?;
+    let bytes = parse_size(text.strip_suffix("/s").unwrap_or(text))?;
     Some((bytes > 0).then_some(bytes))
 }
 
 /// Parses a duration such as `60s`, `10m`, `1h` or `2d`.
-pub fn duration(text: &str) -> Option<Duration> {
+pub fn parse_duration(text: &str) -> Option<Duration> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit())?;
     let (number, unit) = text.split_at(end);
@@ -108,26 +108,26 @@ pub fn duration(text: &str) -> Option<Duration> {
 }
 
 /// Parses a duration that must be greater than zero.
-pub fn nonzero_duration(text: &str) -> Option<Duration> {
-    duration(text).filter(|duration| !duration.is_zero())
+pub fn parse_nonzero_duration(text: &str) -> Option<Duration> {
+    parse_duration(text).filter(|duration| !duration.is_zero())
 }
 
 /// Parses a freshness setting: `revalidate`, `immutable` or a duration.
-pub fn window(text: &str) -> Option<Window> {
+pub fn parse_window(text: &str) -> Option<FreshnessWindow> {
     match text.trim() {
-        "revalidate" => Some(Window::Revalidate),
-        "immutable" => Some(Window::Immutable),
-        text => duration(text).map(Window::For),
+        "revalidate" => Some(FreshnessWindow::Revalidate),
+        "immutable" => Some(FreshnessWindow::Immutable),
+        text => parse_duration(text).map(FreshnessWindow::For),
     }
 }
 
 /// Parses a freshness setting for content that changes, so `immutable` is rejected.
-pub fn mutable_window(text: &str) -> Option<Window> {
-    window(text).filter(|window| *window != Window::Immutable)
+pub fn parse_mutable_window(text: &str) -> Option<FreshnessWindow> {
+    parse_window(text).filter(|window| *window != FreshnessWindow::Immutable)
 }
 
 /// Parses `freshness.other`, which applies to responses that are neither packages nor metadata.
-pub fn other(text: &str) -> Option<OtherContent> {
+pub fn parse_other_content(text: &str) -> Option<OtherContent> {
     match text {
         "pass" => Some(OtherContent::Pass),
         "rfc9111" => Some(OtherContent::Rfc9111),
@@ -135,7 +135,7 @@ pub fn other(text: &str) -> Option<OtherContent> {
     }
 }
 
-pub fn access_log(text: &str) -> Option<AccessLog> {
+pub fn parse_access_log(text: &str) -> Option<AccessLog> {
     match text {
         "squid" => Some(AccessLog::Squid),
         "combined" => Some(AccessLog::Combined),
@@ -146,7 +146,7 @@ pub fn access_log(text: &str) -> Option<AccessLog> {
 }
 
 /// Parses a node name, which can have up to 63 of the characters that are allowed in a host name.
-pub fn node_name(text: &str) -> Option<String> {
+pub fn parse_node_name(text: &str) -> Option<String> {
     let legal = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
     let is_right = (1..=63).contains(&text.len()) && text.bytes().all(legal) && !text.starts_with(['-', '.']);
     is_right.then(|| text.to_owned())
@@ -160,7 +160,7 @@ pub fn is_repo_name(text: &str) -> bool {
 }
 
 /// Parses a time range such as `01:00-06:00` into its start and end, in minutes since midnight.
-pub fn day_window(text: &str) -> Option<(u16, u16)> {
+pub fn parse_day_window(text: &str) -> Option<(u16, u16)> {
     let minutes = |text: &str| {
         let (hours, minutes) = text.trim().split_once(':')?;
         let (hours, minutes): (u16, u16) = (hours.parse().ok()?, minutes.parse().ok()?);
@@ -174,8 +174,8 @@ pub fn day_window(text: &str) -> Option<(u16, u16)> {
 ///
 /// `private` expands to this machine's own networks and to the loopback, RFC 1918, unique local and link-local ranges.
 /// It also includes the RFC 6598 range, which mesh VPNs use.
-pub fn client_networks(text: &str) -> Option<Vec<ClientNetwork>> {
-    const PRIVATE: [&str; 9] = [
+pub fn parse_client_networks(text: &str) -> Option<Vec<ClientNetwork>> {
+    const PRIVATE_NETWORKS: [&str; 9] = [
         "127.0.0.0/8",
         "10.0.0.0/8",
         "172.16.0.0/12",
@@ -186,31 +186,31 @@ pub fn client_networks(text: &str) -> Option<Vec<ClientNetwork>> {
         "fc00::/7",
         "fe80::/10",
     ];
-    let net = |text: &str| network(text).map(ClientNetwork::Net);
+    let net = |text: &str| parse_network(text).map(ClientNetwork::Net);
     match text.trim() {
-        "private" => PRIVATE.into_iter().map(net).chain([Some(ClientNetwork::Neighbours)]).collect(),
+        "private" => PRIVATE_NETWORKS.into_iter().map(net).chain([Some(ClientNetwork::Neighbours)]).collect(),
         text => net(text).map(|net| vec![net]),
     }
 }
 
-fn network(text: &str) -> Option<IpNet> {
+fn parse_network(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
 /// Parses an address or a CIDR range with an optional `:PORT`. An IPv6 address needs brackets if a port follows.
-pub fn destination(text: &str) -> Option<AllowedDestination> {
+pub fn parse_destination(text: &str) -> Option<AllowedDestination> {
     let text = text.trim();
-    if let Some(net) = network(text) {
+    if let Some(net) = parse_network(text) {
         return Some(AllowedDestination { net, port: None });
     }
     let (host, port) = text.rsplit_once(':')?;
     let host = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')).unwrap_or(host);
-    Some(AllowedDestination { net: network(host)?, port: Some(port.parse().ok()?) })
+    Some(AllowedDestination { net: parse_network(host)?, port: Some(port.parse().ok()?) })
 }
 
 /// Parses `http://[USER:PASSWORD@]HOST:PORT`, or the same with `https://`. Special characters in the credentials are
 /// percent-encoded, as in `http_proxy`.
-pub fn parent_proxy(text: &str) -> Option<ParentProxy> {
+pub fn parse_parent_proxy(text: &str) -> Option<ParentProxy> {
     let (scheme, rest) = text.trim().split_once("://")?;
     let is_tls = match scheme {
         "http" => false,
@@ -219,7 +219,7 @@ pub fn parent_proxy(text: &str) -> Option<ParentProxy> {
     };
     let rest = rest.trim_end_matches('/');
     let (credentials, authority) = match rest.rsplit_once('@') {
-        Some((credentials, authority)) => (Some(Secret(decoded(credentials))), authority),
+        Some((credentials, authority)) => (Some(Secret(percent_decode(credentials))), authority),
         None => (None, rest),
     };
     let (host, port) = host_and_port(authority)?;
@@ -227,11 +227,11 @@ pub fn parent_proxy(text: &str) -> Option<ParentProxy> {
 }
 
 /// Parses the `HOST:PORT` of the central proxy.
-pub fn proxy_address(text: &str) -> Option<HostPort> {
+pub fn parse_proxy_address(text: &str) -> Option<HostPort> {
     host_and_port(text.trim()).map(|(host, port)| HostPort { host, port })
 }
 
-pub fn client_address(text: &str) -> Option<ClientAddress> {
+pub fn parse_client_address(text: &str) -> Option<ClientAddress> {
     match text {
         "proxy-protocol" => Some(ClientAddress::ProxyProtocol),
         "x-forwarded-for" => Some(ClientAddress::ForwardedFor),
@@ -240,12 +240,12 @@ pub fn client_address(text: &str) -> Option<ClientAddress> {
 }
 
 /// Percent-decodes `text`. Returns it unchanged if the result would not be valid UTF-8.
-fn decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8().map_or_else(|_| text.to_owned(), Cow::into_owned)
 }
 
 /// Parses the `HOST:PORT` of a seed node. An IPv6 address needs brackets and can have a zone: `[fe80::1%eth0]:3142`.
-pub fn seed(text: &str) -> Option<(String, u16)> {
+pub fn parse_seed(text: &str) -> Option<(String, u16)> {
     let zoned = text.strip_prefix('[').and_then(|rest| rest.split_once("]:")).and_then(|(host, port)| {
         let (address, zone) = host.split_once('%')?;
         Some((address, zone, port))
@@ -270,12 +270,12 @@ fn host_and_port(text: &str) -> Option<(String, u16)> {
 }
 
 /// Parses the base URL of a mirror and removes trailing slashes. A query string is not allowed.
-pub fn base_url(text: &str) -> Option<String> {
-    http_url(text.trim().trim_end_matches('/')).filter(|url| !url.contains('?'))
+pub fn parse_base_url(text: &str) -> Option<String> {
+    parse_http_url(text.trim().trim_end_matches('/')).filter(|url| !url.contains('?'))
 }
 
 /// Parses an absolute `http` or `https` URL that contains no credentials.
-pub fn http_url(text: &str) -> Option<String> {
+pub fn parse_http_url(text: &str) -> Option<String> {
     let text = text.trim();
     let uri: http::Uri = text.parse().ok()?;
     let authority = uri.authority().filter(|a| !a.host().is_empty() && !a.as_str().contains('@'));
@@ -307,12 +307,12 @@ mod tests {
             (":3142", None),
             ("http://lab2:3142", None),
         ] {
-            assert_eq!(seed_shown(text).as_deref(), seed, "{text}");
+            assert_eq!(format_seed(text).as_deref(), seed, "{text}");
         }
     }
 
-    fn seed_shown(text: &str) -> Option<String> {
-        seed(text).map(|(host, port)| format!("{host} {port}"))
+    fn format_seed(text: &str) -> Option<String> {
+        parse_seed(text).map(|(host, port)| format!("{host} {port}"))
     }
 
     #[test]
@@ -334,36 +334,36 @@ mod tests {
             ("", None),
             ("5 parsecs", None),
         ] {
-            assert_eq!(size(text), bytes, "{text}");
+            assert_eq!(parse_size(text), bytes, "{text}");
         }
-        assert_eq!((rate("2MiB/s"), rate("0"), rate("x/s")), (Some(Some(2 << 20)), Some(None), None));
-        assert_eq!(cache_size("80%"), Some(CacheSize::Percent(80)));
-        assert_eq!((cache_size("0%"), cache_size("101%"), cache_size("0")), (None, None, None));
+        assert_eq!((parse_rate("2MiB/s"), parse_rate("0"), parse_rate("x/s")), (Some(Some(2 << 20)), Some(None), None));
+        assert_eq!(parse_cache_size("80%"), Some(CacheSize::Percent(80)));
+        assert_eq!((parse_cache_size("0%"), parse_cache_size("101%"), parse_cache_size("0")), (None, None, None));
     }
 
     #[test]
     fn durations_and_time_windows_are_parsed() {
-        assert_eq!(duration("90s"), Some(Duration::from_secs(90)));
-        assert_eq!(duration("2d"), Some(Duration::from_secs(172_800)));
+        assert_eq!(parse_duration("90s"), Some(Duration::from_secs(90)));
+        assert_eq!(parse_duration("2d"), Some(Duration::from_secs(172_800)));
         assert!(
-            [duration("90"), duration("s"), duration("1y"), duration("99999999999999999999s")]
+            [parse_duration("90"), parse_duration("s"), parse_duration("1y"), parse_duration("99999999999999999999s")]
                 .iter()
                 .all(Option::is_none)
         );
-        assert_eq!(day_window("22:30-06:00"), Some((1350, 360)));
-        assert_eq!((day_window("24:00-01:00"), day_window("1-2")), (None, None));
-        assert_eq!(window("immutable"), Some(Window::Immutable));
+        assert_eq!(parse_day_window("22:30-06:00"), Some((1350, 360)));
+        assert_eq!((parse_day_window("24:00-01:00"), parse_day_window("1-2")), (None, None));
+        assert_eq!(parse_window("immutable"), Some(FreshnessWindow::Immutable));
     }
 
     #[test]
     fn destinations_are_parsed_into_network_and_port() {
-        let allowed = |text: &str| destination(text).map(|d| format!("{} {:?}", d.net, d.port));
+        let allowed = |text: &str| parse_destination(text).map(|d| format!("{} {:?}", d.net, d.port));
         assert_eq!(allowed("127.0.0.1:8000").as_deref(), Some("127.0.0.1/32 Some(8000)"));
         assert_eq!(allowed("10.0.0.0/8").as_deref(), Some("10.0.0.0/8 None"));
         assert_eq!(allowed("[::1]:81").as_deref(), Some("::1/128 Some(81)"));
         assert_eq!(allowed("192.0.2.0/24:99").as_deref(), Some("192.0.2.0/24 Some(99)"));
         assert_eq!(allowed("example.org"), None);
-        let proxy = parent_proxy("http://user:p@ss@[2001:db8::1]:3128/").unwrap();
+        let proxy = parse_parent_proxy("http://user:p@ss@[2001:db8::1]:3128/").unwrap();
         assert_eq!(
             (proxy.host.as_str(), proxy.port, proxy.credentials.unwrap().0.as_str()),
             ("2001:db8::1", 3128, "user:p@ss")
@@ -371,15 +371,15 @@ mod tests {
         for (written, meant) in
             [("a:p%40ss%3a", "a:p@ss:"), ("a:100%", "a:100%"), ("a:%4", "a:%4"), ("a:%zz", "a:%zz"), ("a:%ff", "a:%ff")]
         {
-            let proxy = parent_proxy(&format!("http://{written}@squid:3128")).unwrap();
+            let proxy = parse_parent_proxy(&format!("http://{written}@squid:3128")).unwrap();
             assert_eq!(proxy.credentials.unwrap().0, meant);
         }
         for wrong in
             ["socks5://squid:3128", "squid:3128", "http://squid", "http://:3128", "http://squid:0", "http://a b:1"]
         {
-            assert_eq!(parent_proxy(wrong), None, "{wrong}");
+            assert_eq!(parse_parent_proxy(wrong), None, "{wrong}");
         }
-        assert_eq!(base_url("https://example.org/fedora//").as_deref(), Some("https://example.org/fedora"));
+        assert_eq!(parse_base_url("https://example.org/fedora//").as_deref(), Some("https://example.org/fedora"));
         for wrong in [
             "ftp://example.org",
             "example.org/x",
@@ -388,8 +388,8 @@ mod tests {
             "http://example.org:99999/",
             "http://example.org/?x",
         ] {
-            assert_eq!(base_url(wrong), None, "{wrong}");
-            assert_eq!(http_url(wrong).is_some(), wrong.ends_with("?x"), "{wrong}");
+            assert_eq!(parse_base_url(wrong), None, "{wrong}");
+            assert_eq!(parse_http_url(wrong).is_some(), wrong.ends_with("?x"), "{wrong}");
         }
     }
 
@@ -397,15 +397,15 @@ mod tests {
         #[test]
         fn formatted_size_parses_to_the_same_value(bytes in any::<u64>(), shift in 0_u32..50) {
             let bytes = bytes >> shift << shift.min(20);
-            prop_assert_eq!(size(&format_size(bytes)), Some(bytes));
+            prop_assert_eq!(parse_size(&format_size(bytes)), Some(bytes));
         }
 
         #[test]
         fn arbitrary_input_does_not_panic(text in "\\PC{0,30}", near in "[0-9.:/%\\[\\]@a-zGiB -]{0,30}") {
             for text in [&text, &near] {
-                let _ = (size(text), cache_size(text), rate(text), duration(text), window(text), day_window(text));
-                let _ = (client_networks(text), destination(text), parent_proxy(text), base_url(text), seed(text));
-                let _ = parent_proxy(&format!("http://{text}"));
+                let _ = (parse_size(text), parse_cache_size(text), parse_rate(text), parse_duration(text), parse_window(text), parse_day_window(text));
+                let _ = (parse_client_networks(text), parse_destination(text), parse_parent_proxy(text), parse_base_url(text), parse_seed(text));
+                let _ = parse_parent_proxy(&format!("http://{text}"));
             }
         }
     }

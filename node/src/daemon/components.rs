@@ -20,18 +20,18 @@ use super::service;
 use super::site_reports::SiteReports;
 use crate::cluster::discovery::{DiscoveryOptions, own_addresses};
 use crate::cluster::identity::{self, Identity};
-use crate::cluster::site::{Profile, Site};
+use crate::cluster::site::{NodeProfile, Site};
 use crate::cluster::site_keys::SiteKeys;
 use crate::config::{self, Config};
 use crate::fault::Fault;
-use crate::fetch::{Options, Services};
+use crate::fetch::{FetchOptions, Services};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::{net, tasks};
 use crate::prefetch::{ImportHandle, Prefetcher};
 use crate::proxy::Proxy;
 use crate::repository::{Generations, KnownRepositories};
-use crate::server::events::Events;
-use crate::squid::responder::Responder;
+use crate::server::events::EventBroadcaster;
+use crate::squid::responder::IcpResponder;
 use crate::store::{self, Store};
 use crate::telemetry::status::VerifyProgress;
 use crate::telemetry::{AccessLog, Telemetry};
@@ -59,7 +59,7 @@ pub(super) struct Components {
     pub(super) importing: ImportHandle,
     pub(super) recorder: Recorder,
     pub(super) site_reports: SiteReports,
-    pub(super) events: Events,
+    pub(super) events: EventBroadcaster,
     /// Ensures that only one `imirror why` search runs at a time.
     pub(super) why_queries: tokio::sync::Mutex<()>,
     /// The progress or result of the most recent `imirror verify`.
@@ -79,9 +79,9 @@ impl Components {
         warn_if_service_cache(&config.cache_dir);
         let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
-        let profile = Profile { name: config.name.clone(), listen, copies_max: copies_max.into() };
+        let profile = NodeProfile { name: config.name.clone(), listen, copies_max: copies_max.into() };
         let site = Site::open(&identity, profile, &clock);
-        let options = store::Options {
+        let options = store::StoreOptions {
             dir: config.cache_dir.clone(),
             size: config.cache_size,
             memory_size: config.memory_size,
@@ -90,12 +90,12 @@ impl Components {
             open_files: (file_limit / 2).min(16 * 1024),
             clock: clock.clone(),
         };
-        let store = tasks::blocking("open the store", move || Store::open(options)).await??;
+        let store = tasks::run_blocking("open the store", move || Store::open(options)).await??;
         let state_lock = lock_state(&config.state_dir)?;
-        let (dir, now) = (config.state_dir.clone(), clock.wall());
+        let (dir, now) = (config.state_dir.clone(), clock.wall_time());
         let (site_id, own_id) = (identity.site.to_string(), identity.node.to_string());
         let open = move || Recorder::open(&dir, site_id, own_id, now);
-        let recorder = tasks::blocking("open the history", open).await?;
+        let recorder = tasks::run_blocking("open the history", open).await?;
         let log = AccessLog::open(config.log.access, &config.state_dir.join("access.log"))?;
         let telemetry = Telemetry::new(log);
         let own = ListenAddress { port: config.listen.port(), addresses: net::own_address().into_iter().collect() };
@@ -105,12 +105,13 @@ impl Components {
             Metalinks::new(repos.clone(), upstreams.clone(), config.state_dir.join("metalinks"), clock.clone());
         let counted = (upstreams.clone(), config.state_dir.join("countme"), clock.clone());
         let countme =
-            tasks::blocking("open the census", move || CountmeReporter::open(counted.0, counted.1, counted.2)).await?;
+            tasks::run_blocking("open the census", move || CountmeReporter::open(counted.0, counted.1, counted.2))
+                .await?;
         let copy_rate = config.replication.rate_limit;
         let dir = config.cache_dir.join("catalogue");
-        let opened = tasks::blocking("open the catalogues", move || Generations::open(&dir)).await?;
+        let opened = tasks::run_blocking("open the catalogues", move || Generations::open(&dir)).await?;
         let generations = Arc::new(opened.map_err(|e| Fault::disk("the repository metadata", &e))?);
-        let options = Options {
+        let options = FetchOptions {
             name: config.name.clone(),
             freshness: config.freshness.clone(),
             repos: repos.clone(),
@@ -140,7 +141,7 @@ impl Components {
             importing: ImportHandle::default(),
             recorder,
             site_reports: SiteReports::default(),
-            events: Events::default(),
+            events: EventBroadcaster::default(),
             why_queries: tokio::sync::Mutex::default(),
             verifying,
             _state_lock: state_lock,
@@ -188,9 +189,9 @@ impl Components {
     }
 
     /// Creates the responder for ICP queries from Squid.
-    pub(super) fn responder(self: &Arc<Self>) -> Arc<Responder> {
+    pub(super) fn icp_responder(self: &Arc<Self>) -> Arc<IcpResponder> {
         let components = self.clone();
-        Arc::new(Responder {
+        Arc::new(IcpResponder {
             proxy: self.proxy.clone(),
             repos: self.repos.clone(),
             clients: self.config.clients.clone(),
@@ -203,22 +204,22 @@ impl Components {
     /// Returns the one-line status for the service manager.
     pub(super) fn status_line(&self) -> String {
         service::status_line(
-            &self.proxy.handles().store.usage(),
-            self.proxy.handles().downloads.status(self.clock.now()).len(),
+            &self.proxy.services().store.usage(),
+            self.proxy.services().downloads.status(self.clock.now()).len(),
         )
     }
 
     /// Shuts the node down cleanly: journals unfinished downloads, saves the statistics, notifies the peers and closes
     /// the store.
     pub(super) async fn shut_down(self: &Arc<Self>) {
-        self.proxy.handles().downloads.suspend_all().await;
+        self.proxy.services().downloads.suspend_all().await;
         self.save_statistics().await;
-        self.recorder.record(self.clock.wall(), &self.telemetry.traffic());
+        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
         self.exchange_totals(usize::MAX).await;
         self.site.leave().await;
         self.recorder.write().await;
-        let store = self.proxy.handles().store.clone();
-        let _ = tasks::blocking("close the store", move || store.close()).await;
+        let store = self.proxy.services().store.clone();
+        let _ = tasks::run_blocking("close the store", move || store.close()).await;
         if let Some(log) = self.telemetry.access_log() {
             log.flush();
         }

@@ -16,7 +16,7 @@ use super::Components;
 use crate::os::{net, tasks};
 use crate::server::pages::{self, Audience};
 
-pub(super) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
+pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).with_context(|| {
             format!("cannot create {}. Choose another path with --socket or IMIRROR_SOCKET", dir.display())

@@ -21,7 +21,7 @@ use crate::os::tasks;
 use crate::upstream::{Request, Timeouts, Upstreams};
 
 /// The length of a week in seconds. Weeks start on Monday at 00:00 UTC, the first of them at `FIRST_MONDAY`.
-const WEEK: u64 = 7 * 24 * 3600;
+const WEEK_SECONDS: u64 = 7 * 24 * 3600;
 const FIRST_MONDAY: u64 = 4 * 24 * 3600;
 
 /// The ages of a machine, in weeks, at which the `N` in `countme=N` increases by one.
@@ -35,17 +35,17 @@ const REQUESTS_MAX: usize = 4;
 
 /// The first and the most recent week in which a client was counted for a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Weeks {
+struct CountedWeeks {
     first: u64,
     last: u64,
 }
 
-type CountedClients = BTreeMap<(IpAddr, KeyHash), Weeks>;
+type CountedClients = BTreeMap<(IpAddr, KeyHash), CountedWeeks>;
 
 pub(super) struct CountmeReporter {
     upstreams: Upstreams,
     clock: Clock,
-    known: Arc<Mutex<CountedClients>>,
+    clients: Arc<Mutex<CountedClients>>,
     file: PathBuf,
     requests: Arc<Semaphore>,
 }
@@ -53,11 +53,11 @@ pub(super) struct CountmeReporter {
 impl CountmeReporter {
     /// Loads the state that an earlier run saved. Blocks on the disk.
     pub(super) fn open(upstreams: Upstreams, file: PathBuf, clock: Clock) -> Self {
-        let known = read(&std::fs::read_to_string(&file).unwrap_or_default());
+        let clients = parse_clients(&std::fs::read_to_string(&file).unwrap_or_default());
         Self {
             upstreams,
             clock,
-            known: Arc::new(Mutex::new(known)),
+            clients: Arc::new(Mutex::new(clients)),
             file,
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
         }
@@ -68,27 +68,27 @@ impl CountmeReporter {
     pub(super) fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf(agent)) else { return };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };
-        if self.upstreams.down(list).is_some() {
+        if self.upstreams.outage_fault(list).is_some() {
             return;
         }
-        let (key, week) = ((client, list.key_hash()), week(self.clock.now()));
-        let before = open(&self.known).get(&key).copied();
+        let (key, week) = ((client, list.key_hash()), week_number(self.clock.now()));
+        let before = lock_clients(&self.clients).get(&key).copied();
         if before.is_some_and(|weeks| weeks.last >= week) {
             return;
         }
         let first = before.map_or(week, |weeks| weeks.first);
-        let Some(request) = request(list, age_bucket(week - first), agent) else { return };
-        remember(&mut open(&self.known), key, Weeks { first, last: week });
-        let (known, upstreams, file) = (self.known.clone(), self.upstreams.clone(), self.file.clone());
+        let Some(request) = countme_request(list, age_bucket(week - first), agent) else { return };
+        record_client(&mut lock_clients(&self.clients), key, CountedWeeks { first, last: week });
+        let (clients, upstreams, file) = (self.clients.clone(), self.upstreams.clone(), self.file.clone());
         tasks::spawn("countme", async move {
             if let Err(fault) = upstreams.fetch(request).await {
                 tracing::debug!(%fault, "cannot forward a client's countme request");
                 // Revert the entry, so that the client is counted on its next request.
                 let last = before.map_or(0, |weeks| weeks.last);
-                open(&known).entry(key).and_modify(|weeks| weeks.last = last);
+                lock_clients(&clients).entry(key).and_modify(|weeks| weeks.last = last);
             }
-            let text = serialise(&open(&known));
-            if let Ok(Err(error)) = tasks::blocking("countme", move || write(&file, &text)).await {
+            let text = serialise_clients(&lock_clients(&clients));
+            if let Ok(Err(error)) = tasks::run_blocking("countme", move || write_state_file(&file, &text)).await {
                 tracing::warn!(%error, "cannot save the countme state");
             }
             drop(permit);
@@ -96,16 +96,16 @@ impl CountmeReporter {
     }
 }
 
-fn open(known: &Mutex<CountedClients>) -> MutexGuard<'_, CountedClients> {
-    known.lock()
+fn lock_clients(clients: &Mutex<CountedClients>) -> MutexGuard<'_, CountedClients> {
+    clients.lock()
 }
 
 fn is_dnf(agent: &HeaderValue) -> bool {
     [&b"libdnf"[..], b"dnf"].iter().any(|name| agent.as_bytes().starts_with(name))
 }
 
-fn week(now: Timestamp) -> u64 {
-    now.unix_seconds().saturating_sub(FIRST_MONDAY) / WEEK
+fn week_number(now: Timestamp) -> u64 {
+    now.unix_seconds().saturating_sub(FIRST_MONDAY) / WEEK_SECONDS
 }
 
 /// Returns the `countme` value, from 1 to 4, for a machine that has been known for `weeks` weeks.
@@ -113,7 +113,7 @@ fn age_bucket(weeks: u64) -> usize {
     1 + AGE_BUCKETS.iter().filter(|step| weeks >= **step).count()
 }
 
-fn request(list: &Url, step: usize, agent: &HeaderValue) -> Option<Request> {
+fn countme_request(list: &Url, step: usize, agent: &HeaderValue) -> Option<Request> {
     let mark = if list.query().is_some() { '&' } else { '?' };
     let url = list.with_path_and_query(&format!("{}{mark}countme={step}", list.path_and_query())).ok()?;
     let headers = HeaderMap::from_iter([(USER_AGENT, agent.clone())]);
@@ -122,33 +122,33 @@ fn request(list: &Url, step: usize, agent: &HeaderValue) -> Option<Request> {
     Some(Request { method: Method::GET, url, headers, body: None, timeouts: timeout })
 }
 
-fn remember(known: &mut CountedClients, key: (IpAddr, KeyHash), weeks: Weeks) {
-    if known.len() >= CLIENTS_MAX && !known.contains_key(&key) {
-        let oldest = known.values().map(|weeks| weeks.last).min();
-        known.retain(|_, weeks| Some(weeks.last) != oldest);
+fn record_client(clients: &mut CountedClients, key: (IpAddr, KeyHash), weeks: CountedWeeks) {
+    if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
+        let oldest = clients.values().map(|weeks| weeks.last).min();
+        clients.retain(|_, weeks| Some(weeks.last) != oldest);
     }
-    known.insert(key, weeks);
+    clients.insert(key, weeks);
 }
 
-fn write(file: &Path, text: &str) -> std::io::Result<()> {
+fn write_state_file(file: &Path, text: &str) -> std::io::Result<()> {
     let new = file.with_extension("new");
     std::fs::write(&new, text)?;
     std::fs::rename(new, file)
 }
 
-fn serialise(known: &CountedClients) -> String {
-    let line = |((client, list), weeks): (&(IpAddr, KeyHash), &Weeks)| {
+fn serialise_clients(clients: &CountedClients) -> String {
+    let line = |((client, list), weeks): (&(IpAddr, KeyHash), &CountedWeeks)| {
         format!("{client} {list:?} {} {}\n", weeks.first, weeks.last)
     };
-    known.iter().map(line).collect()
+    clients.iter().map(line).collect()
 }
 
-fn read(text: &str) -> CountedClients {
+fn parse_clients(text: &str) -> CountedClients {
     let entry = |line: &str| {
         let mut words = line.split(' ');
         let key = (words.next()?.parse().ok()?, KeyHash::from_hex(words.next()?)?);
         let mut week = || words.next()?.parse().ok();
-        Some((key, Weeks { first: week()?, last: week()? }))
+        Some((key, CountedWeeks { first: week()?, last: week()? }))
     };
     text.lines().filter_map(entry).take(CLIENTS_MAX).collect()
 }
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(steps, [1, 1, 2, 2, 3, 3, 4, 4]);
         // This is the last second of Sunday, 20 December 2026. A new week starts one second later.
         let sunday = Timestamp(1_797_811_199_000);
-        assert_eq!(week(Timestamp(sunday.0 + 1000)), week(sunday) + 1);
+        assert_eq!(week_number(Timestamp(sunday.0 + 1000)), week_number(sunday) + 1);
     }
 
     #[test]
@@ -174,7 +174,7 @@ mod tests {
             ("https://example.org/metalink?repo=lab", "https://example.org/metalink?repo=lab&countme=3"),
             ("https://example.org/list", "https://example.org/list?countme=3"),
         ] {
-            let request = request(&Url::parse(list).unwrap(), 3, &agent).unwrap();
+            let request = countme_request(&Url::parse(list).unwrap(), 3, &agent).unwrap();
             assert_eq!((request.url.as_str(), request.headers.get(USER_AGENT)), (asked, Some(&agent)));
         }
     }
@@ -182,18 +182,18 @@ mod tests {
     #[test]
     fn counted_clients_survive_a_restart_and_are_bounded() {
         let key = |n: u8| (IpAddr::from([192, 0, 2, n]), KeyHash::of(&[n]));
-        let mut known = CountedClients::new();
-        remember(&mut known, key(1), Weeks { first: 1, last: 5 });
-        remember(&mut known, key(2), Weeks { first: 2, last: 2 });
-        assert_eq!(read(&serialise(&known)), known);
-        assert_eq!(read("what\n\0\n1.2.3.4 00 1 2\n"), CountedClients::new());
+        let mut clients = CountedClients::new();
+        record_client(&mut clients, key(1), CountedWeeks { first: 1, last: 5 });
+        record_client(&mut clients, key(2), CountedWeeks { first: 2, last: 2 });
+        assert_eq!(parse_clients(&serialise_clients(&clients)), clients);
+        assert_eq!(parse_clients("what\n\0\n1.2.3.4 00 1 2\n"), CountedClients::new());
         for n in 0..CLIENTS_MAX {
-            known.insert(
+            clients.insert(
                 (IpAddr::from([10, 0, (n >> 8) as u8, n as u8]), KeyHash::of(b"x")),
-                Weeks { first: 3, last: 3 },
+                CountedWeeks { first: 3, last: 3 },
             );
         }
-        remember(&mut known, key(3), Weeks { first: 9, last: 9 });
-        assert!(known.contains_key(&key(1)) && !known.contains_key(&key(2)));
+        record_client(&mut clients, key(3), CountedWeeks { first: 9, last: 9 });
+        assert!(clients.contains_key(&key(1)) && !clients.contains_key(&key(2)));
     }
 }

@@ -26,14 +26,14 @@ struct LastSeen {
 impl DepartedNodes {
     /// Records the nodes that are present, and returns those that have disappeared without announcing a shutdown. Call
     /// this every few seconds.
-    pub(super) fn observe(
+    pub(super) fn observe_members(
         &self,
         present: &[MemberStatus],
         has_left: impl Fn(NodeId) -> bool,
         now: Timestamp,
     ) -> Vec<MissingNode> {
         let seen = |member: &MemberStatus| {
-            let name = peers::name(member);
+            let name = peers::member_name(member);
             let address = member.client_address.map_or_else(String::new, |address| address.to_string());
             (member.node, LastSeen { name, address, at: now })
         };

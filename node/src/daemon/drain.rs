@@ -40,7 +40,7 @@ struct ActiveDrain {
 impl DrainState {
     /// Starts a drain unless one is already in progress, and returns its progress.
     pub(super) fn begin(&self, store: &Store, downloads: &Downloads, site: &Site) -> DrainProgress {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         if let Some(in_progress) = &*state {
             return in_progress.progress;
         }
@@ -55,12 +55,12 @@ impl DrainState {
 
     /// Returns the progress of the drain, or `None` if the node is not draining.
     pub(super) fn progress(&self) -> Option<DrainProgress> {
-        self.state().as_ref().map(|in_progress| in_progress.progress)
+        self.lock_state().as_ref().map(|in_progress| in_progress.progress)
     }
 
     /// Cancels the drain.
     pub(super) fn cancel(&self, site: &Site) {
-        if let Some(in_progress) = self.state().take() {
+        if let Some(in_progress) = self.lock_state().take() {
             in_progress.work.abort();
             site.drain(false);
         }
@@ -68,7 +68,7 @@ impl DrainState {
 
     /// Queues a newly cached object for handover if the node is draining.
     pub(super) fn queue_new_object(&self, key: KeyHash) {
-        if let Some(in_progress) = &mut *self.state()
+        if let Some(in_progress) = &mut *self.lock_state()
             && in_progress.arrived.len() < ARRIVED_MAX
             && in_progress.arrived.insert(key)
         {
@@ -79,7 +79,7 @@ impl DrainState {
     }
 
     fn has_arrived(&self, key: &KeyHash) -> bool {
-        self.state().as_ref().is_some_and(|in_progress| in_progress.arrived.contains(key))
+        self.lock_state().as_ref().is_some_and(|in_progress| in_progress.arrived.contains(key))
     }
 
     /// Offers all cached objects to peers, then waits for the downloads in progress and offers those too. At that point
@@ -91,9 +91,9 @@ impl DrainState {
         site: Site,
         mut arriving: mpsc::UnboundedReceiver<KeyHash>,
     ) {
-        let mut stored = self.read_all(store);
+        let mut stored = self.read_all_keys(store);
         let (mut has_read_all, mut is_complete) = (false, false);
-        let mut on_complete = pin!(async { downloads.all_completed().await });
+        let mut on_complete = pin!(async { downloads.wait_for_all().await });
         let mut offers = FuturesUnordered::new();
         loop {
             if is_complete && offers.is_empty() && arriving.is_empty() {
@@ -102,25 +102,25 @@ impl DrainState {
             let is_free = offers.len() < OFFERED_MAX;
             tokio::select! {
                 key = stored.recv(), if is_free && !has_read_all => match key {
-                    Some(key) => offers.push(offer(&site, key)),
+                    Some(key) => offers.push(offer_object(&site, key)),
                     None => has_read_all = true,
                 },
                 key = arriving.recv(), if is_free => match key {
-                    Some(key) => offers.push(offer(&site, key)),
+                    Some(key) => offers.push(offer_object(&site, key)),
                     None => return,
                 },
                 () = &mut on_complete, if has_read_all && !is_complete => is_complete = true,
-                Some(offered) = offers.next() => self.count(offered),
+                Some(offered) = offers.next() => self.count_outcome(offered),
             }
         }
     }
 
     /// Streams the keys of all cached repository content through a bounded channel.
-    fn read_all(&self, store: Store) -> mpsc::Receiver<KeyHash> {
+    fn read_all_keys(&self, store: Store) -> mpsc::Receiver<KeyHash> {
         let (found, keys) = mpsc::channel(OFFERED_MAX);
         let leaving = self.clone();
-        tasks::blocking("what is stored", move || {
-            let walked = store.each(|entry| {
+        tasks::run_blocking("what is stored", move || {
+            let walked = store.for_each_entry(|entry| {
                 if entry.class.is_repository_content() && !leaving.has_arrived(&entry.key) {
                     // Sending fails if the drain was cancelled. The rest of the scan is then wasted, but it does not
                     // take long.
@@ -135,7 +135,7 @@ impl DrainState {
     }
 
     fn finish(&self) {
-        if let Some(in_progress) = self.state().as_mut().filter(|in_progress| !in_progress.progress.finished) {
+        if let Some(in_progress) = self.lock_state().as_mut().filter(|in_progress| !in_progress.progress.finished) {
             in_progress.progress.finished = true;
             tracing::info!(
                 handed = in_progress.progress.handed,
@@ -145,8 +145,8 @@ impl DrainState {
         }
     }
 
-    fn count(&self, offered: OfferOutcome) {
-        if let Some(in_progress) = &mut *self.state() {
+    fn count_outcome(&self, offered: OfferOutcome) {
+        if let Some(in_progress) = &mut *self.lock_state() {
             let progress = &mut in_progress.progress;
             progress.objects += 1;
             // An object with several keys is counted once per key, so the count can exceed the initial total.
@@ -156,7 +156,7 @@ impl DrainState {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, Option<ActiveDrain>> {
+    fn lock_state(&self) -> MutexGuard<'_, Option<ActiveDrain>> {
         self.0.lock()
     }
 }
@@ -169,11 +169,11 @@ enum OfferOutcome {
     Left,
 }
 
-async fn offer(site: &Site, key: KeyHash) -> OfferOutcome {
+async fn offer_object(site: &Site, key: KeyHash) -> OfferOutcome {
     if site.copies_elsewhere(&key) > 0 {
         return OfferOutcome::NotNeeded;
     }
-    match site.offer(&key).await {
+    match site.offer_object(&key).await {
         Some(_) => OfferOutcome::Taken,
         // A peer may have copied the object for another reason in the meantime.
         None if site.copies_elsewhere(&key) > 0 => OfferOutcome::NotNeeded,

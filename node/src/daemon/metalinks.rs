@@ -22,7 +22,7 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 use crate::repository::metalink::{self, MirrorList};
-use crate::repository::{Attempts, KnownRepositories, Repository};
+use crate::repository::{KnownRepositories, RefreshAttempts, Repository};
 use crate::upstream::{Request, Timeouts, Upstreams};
 
 /// The maximum size of a mirror list, in bytes. Those of the large distributions are about 50 KiB.
@@ -40,20 +40,20 @@ const IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The maximum age of the metalink digests served to a client while upstream is reachable. They must be recent, because
 /// the client verifies its next download against them.
 const DIGESTS_AGE_MAX: Duration = Duration::from_secs(60);
-const DIGESTS_WAIT: Duration = Duration::from_secs(5);
+const DIGESTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long startup waits for the mirror lists of configured repositories that have no mirrors yet.
-const FIRST_WAIT: Duration = Duration::from_secs(5);
+const FIRST_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client waits for a mirror list that has not been fetched before. This is shorter than the timeouts of
 /// package managers.
-const UNKNOWN_WAIT: Duration = Duration::from_secs(25);
+const UNKNOWN_LIST_TIMEOUT: Duration = Duration::from_secs(25);
 const UNKNOWN_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The prefixes of the header lines in a saved mirror list. The remaining lines contain one mirror each, which is
 /// compatible with the format of older versions.
 const LIST_PREFIX: &str = "#list ";
-const ROOT_PREFIX: &str = "#root ";
+const REPOMD_PREFIX: &str = "#root ";
 
 pub(super) struct Metalinks {
     repos: Arc<KnownRepositories>,
@@ -70,14 +70,14 @@ impl Metalinks {
         Arc::new(Self { repos, upstreams, dir, hurry: watch::Sender::default(), clock })
     }
 
-    /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `FIRST_WAIT` for
+    /// Loads the saved mirror lists and starts refreshing them in the background. Waits up to `FIRST_FETCH_TIMEOUT` for
     /// configured repositories that have no mirrors yet.
     pub(super) async fn start(self: &Arc<Self>) {
-        self.load().await;
+        self.load_saved_lists().await;
         let now = self.clock.now();
-        let begun = self.renew_all(|repo, attempts| repo.name().is_some() || is_due(attempts, now));
+        let begun = self.renew_all(|repo, attempts| repo.name().is_some() || is_refresh_due(attempts, now));
         let waited_for = begun.into_iter().filter(|(repo, _)| repo.name().is_some() && repo.mirrors().is_empty());
-        let _ = tokio::time::timeout(FIRST_WAIT, join_all(waited_for.map(|(_, renewal)| renewal))).await;
+        let _ = tokio::time::timeout(FIRST_FETCH_TIMEOUT, join_all(waited_for.map(|(_, renewal)| renewal))).await;
         tasks::spawn("lists of mirrors", self.clone().refresh_periodically());
     }
 
@@ -96,7 +96,7 @@ impl Metalinks {
             let now = self.clock.now();
             self.renew_all(|repo, attempts| {
                 let is_used = repo.name().is_some() || now.since(repo.used_at()) < IDLE_MAX;
-                is_told || is_used && is_due(attempts, now)
+                is_told || is_used && is_refresh_due(attempts, now)
             });
         }
     }
@@ -104,7 +104,7 @@ impl Metalinks {
     /// Starts a refresh of each mirror list that `is_wanted` selects, unless one is already in progress.
     fn renew_all(
         self: &Arc<Self>,
-        is_wanted: impl Fn(&Repository, Attempts) -> bool,
+        is_wanted: impl Fn(&Repository, RefreshAttempts) -> bool,
     ) -> Vec<(Arc<Repository>, JoinHandle<()>)> {
         let is_wanted = |repo: &Arc<Repository>| repo.attempts.try_lock().is_ok_and(|tried| is_wanted(repo, *tried));
         let wanted = self.repos.with_mirror_lists().into_iter().filter(is_wanted);
@@ -120,19 +120,19 @@ impl Metalinks {
     ///
     /// # Errors
     /// Fails if the repository's cache keys would collide with those of another mirror list.
-    pub(super) async fn follow(self: &Arc<Self>, list: &Url) -> Result<Arc<Repository>, Fault> {
-        let repo = self.repos.follow(list, self.clock.now())?;
+    pub(super) async fn follow_mirror_list(self: &Arc<Self>, list: &Url) -> Result<Arc<Repository>, Fault> {
+        let repo = self.repos.follow_mirror_list(list, self.clock.now())?;
         if repo.mirrors().is_empty() {
-            self.wait_for(&repo, UNKNOWN_RETRY_DELAY, UNKNOWN_WAIT).await;
+            self.wait_for(&repo, UNKNOWN_RETRY_DELAY, UNKNOWN_LIST_TIMEOUT).await;
         }
         Ok(repo)
     }
 
     /// Refreshes a mirror list unless that was attempted within `DIGESTS_AGE_MAX`. If the refresh takes longer than
-    /// `DIGESTS_WAIT`, the caller continues with the previous list.
+    /// `DIGESTS_TIMEOUT`, the caller continues with the previous list.
     pub(super) async fn refresh_if_stale(self: &Arc<Self>, repo: &Arc<Repository>) {
-        if repo.list().is_some_and(|list| self.upstreams.down(list).is_none()) {
-            self.wait_for(repo, DIGESTS_AGE_MAX, DIGESTS_WAIT).await;
+        if repo.mirror_list_url().is_some_and(|list| self.upstreams.outage_fault(list).is_none()) {
+            self.wait_for(repo, DIGESTS_AGE_MAX, DIGESTS_TIMEOUT).await;
         }
     }
 
@@ -145,18 +145,18 @@ impl Metalinks {
 
     /// Fetches a repository's mirror list, unless the last attempt was less than `unless_within` ago.
     async fn renew(&self, repo: &Repository, unless_within: Duration) {
-        let Some(url) = repo.list() else { return };
+        let Some(url) = repo.mirror_list_url() else { return };
         let mut attempts = repo.attempts.lock().await;
         if attempts.last.is_some_and(|last| self.clock.now().since(last) < unless_within) {
             return;
         }
-        let fetched = self.fetch(url).await;
+        let fetched = self.fetch_mirror_list(url).await;
         attempts.last = Some(self.clock.now());
         match fetched {
             Ok(list) => {
                 tracing::debug!(%url, mirrors = list.mirrors.len(), "downloaded the mirror list");
                 attempts.failures = 0;
-                self.save(url, &list).await;
+                self.save_list(url, &list).await;
                 repo.set_mirror_list(list);
             }
             Err(fault) => {
@@ -167,7 +167,7 @@ impl Metalinks {
         }
     }
 
-    async fn fetch(&self, url: &Url) -> Result<MirrorList, Fault> {
+    async fn fetch_mirror_list(&self, url: &Url) -> Result<MirrorList, Fault> {
         let mut headers = HeaderMap::new();
         headers.insert(USER_AGENT, HeaderValue::from_static(concat!("imirror/", env!("CARGO_PKG_VERSION"))));
         headers
@@ -182,40 +182,41 @@ impl Metalinks {
         if response.status != StatusCode::OK {
             return Err(Fault::status(&host, response.status, &response.headers));
         }
-        let (document, end) = response.body.read(DOCUMENT_MAX).await;
+        let (document, end) = response.body.read_up_to(DOCUMENT_MAX).await;
         end?;
-        metalink::read(&document).map_err(|e| {
+        metalink::parse_mirror_list(&document).map_err(|e| {
             let detail = format!("invalid mirror list: {e}").into();
             Fault::new(Cause::Malformed { host, detail })
         })
     }
 
     /// Loads the mirror lists that an earlier run saved.
-    async fn load(&self) {
+    async fn load_saved_lists(&self) {
         let dir = self.dir.clone();
-        let Ok(kept) = tasks::blocking("load lists of mirrors", move || saved_lists(&dir)).await else { return };
+        let Ok(kept) = tasks::run_blocking("load lists of mirrors", move || saved_lists(&dir)).await else { return };
         let configured = self.repos.with_mirror_lists();
         for SavedList { name, text, at } in kept {
             let (url, list) = parse_saved(&text);
             // Match by file name first, because older versions did not save the URL of the list.
-            let is_its = |repo: &&Arc<Repository>| repo.list().is_some_and(|list| file_name(list) == name);
+            let is_its = |repo: &&Arc<Repository>| repo.mirror_list_url().is_some_and(|list| file_name(list) == name);
             let repo = configured.iter().find(is_its).cloned();
-            if let Some(repo) = repo.or_else(|| self.repos.follow(&url?, at).ok()) {
+            if let Some(repo) = repo.or_else(|| self.repos.follow_mirror_list(&url?, at).ok()) {
                 repo.set_mirror_list(list);
                 repo.attempts.lock().await.last = Some(at);
             }
         }
     }
 
-    async fn save(&self, url: &Url, list: &MirrorList) {
+    async fn save_list(&self, url: &Url, list: &MirrorList) {
         let (dir, name, text) = (self.dir.clone(), file_name(url), serialise(url, list));
-        let known = self.repos.with_mirror_lists().iter().filter_map(|repo| Some(file_name(repo.list()?))).collect();
-        let written = tasks::blocking("save mirrors", move || {
+        let known =
+            self.repos.with_mirror_lists().iter().filter_map(|repo| Some(file_name(repo.mirror_list_url()?))).collect();
+        let written = tasks::run_blocking("save mirrors", move || {
             std::fs::create_dir_all(&dir)?;
             let new = dir.join(&name).with_extension("new");
             std::fs::write(&new, text)?;
             std::fs::rename(new, dir.join(name))?;
-            sweep(&dir, &known)
+            remove_unused_lists(&dir, &known)
         });
         if let Ok(Err(error)) = written.await {
             tracing::warn!(%error, "cannot save the mirror list for the next start");
@@ -231,8 +232,8 @@ fn file_name(list: &Url) -> String {
 
 /// Serialises a mirror list into its on-disk format.
 fn serialise(url: &Url, list: &MirrorList) -> String {
-    let root = list.root.as_ref().and_then(|root| serde_json::to_string(root).ok());
-    let root = root.map(|root| format!("{ROOT_PREFIX}{root}\n")).unwrap_or_default();
+    let root = list.repomd.as_ref().and_then(|root| serde_json::to_string(root).ok());
+    let root = root.map(|root| format!("{REPOMD_PREFIX}{root}\n")).unwrap_or_default();
     let mirrors: String = list.mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
     format!("{LIST_PREFIX}{url}\n{root}{mirrors}")
 }
@@ -240,8 +241,8 @@ fn serialise(url: &Url, list: &MirrorList) -> String {
 fn parse_saved(text: &str) -> (Option<Url>, MirrorList) {
     let said = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix));
     let mirrors = text.lines().filter_map(|line| Url::parse(line).ok()).take(metalink::MIRRORS_MAX).collect();
-    let root = said(ROOT_PREFIX).and_then(|root| serde_json::from_str(root).ok());
-    (said(LIST_PREFIX).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, root })
+    let root = said(REPOMD_PREFIX).and_then(|root| serde_json::from_str(root).ok());
+    (said(LIST_PREFIX).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, repomd: root })
 }
 
 /// A mirror list file that an earlier run saved.
@@ -262,7 +263,7 @@ fn saved_lists(dir: &Path) -> Vec<SavedList> {
 }
 
 /// Deletes the saved mirror lists that are not in `known`.
-fn sweep(dir: &Path, known: &BTreeSet<String>) -> io::Result<()> {
+fn remove_unused_lists(dir: &Path, known: &BTreeSet<String>) -> io::Result<()> {
     for file in std::fs::read_dir(dir)?.flatten() {
         if !file.file_name().to_str().is_some_and(|name| known.contains(name) || name.ends_with(".new")) {
             std::fs::remove_file(file.path())?;
@@ -271,7 +272,7 @@ fn sweep(dir: &Path, known: &BTreeSet<String>) -> io::Result<()> {
     Ok(())
 }
 
-fn is_due(attempts: Attempts, now: Timestamp) -> bool {
+fn is_refresh_due(attempts: RefreshAttempts, now: Timestamp) -> bool {
     attempts.last.is_none_or(|last| now.since(last) >= refresh_delay(attempts.failures))
 }
 
@@ -299,15 +300,15 @@ mod tests {
         let list = url("https://lists.example.org/metalink?repo=lab&arch=x86_64");
         let mirrors = vec![url("https://one.example.org/lab"), url("http://two.example.org/")];
         let version =
-            metalink::Version { size: Some(1), hashes: vec![("sha256".into(), "ab".into())], timestamp: None };
-        let root = Some(metalink::Root { current: version.clone(), older: vec![version] });
+            metalink::RepomdVersion { size: Some(1), hashes: vec![("sha256".into(), "ab".into())], timestamp: None };
+        let root = Some(metalink::RepomdVersions { current: version.clone(), older: vec![version] });
         for root in [root, None] {
-            let read = MirrorList { mirrors: mirrors.clone(), root };
+            let read = MirrorList { mirrors: mirrors.clone(), repomd: root };
             assert_eq!(parse_saved(&serialise(&list, &read)), (Some(list.clone()), read));
         }
         // A file from an older version and a corrupt file must both be handled.
         let earlier = "https://one.example.org/lab\nhttp://two.example.org/\n";
-        assert_eq!(parse_saved(earlier), (None, MirrorList { mirrors, root: None }));
+        assert_eq!(parse_saved(earlier), (None, MirrorList { mirrors, repomd: None }));
         assert_eq!(parse_saved("#list x\n#root {\n\0"), (None, MirrorList::default()));
     }
 }

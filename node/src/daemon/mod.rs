@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::os::{net, tasks};
 use crate::server::client::ClientService;
-use crate::server::front::Front;
+use crate::server::front::ProxyFrontEnd;
 use crate::server::redirected::ProbedHosts;
 use crate::squid::responder;
 use components::Components;
@@ -53,12 +53,12 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> anyhow::Result<()> {
     let file_limit = net::raise_file_limit();
     let mut signals = Signals::new()?;
-    let listener = listen(&mut config, inherited)?;
+    let listener = bind_client_port(&mut config, inherited)?;
     let icp = config.icp.listen.map(|address| Ok::<_, anyhow::Error>((address, listen_icp(address)?))).transpose()?;
     let front = config.central_proxy.listen.map(listen_for_central_proxy).transpose()?;
     refuse_own_proxy(&config)?;
     let components = Components::assemble(config, listener.local_addr()?, file_limit).await?;
-    let socket = control::listen(&components.config.socket)?;
+    let socket = control::bind_control_socket(&components.config.socket)?;
     let (stop, stopping) = watch::channel(false);
     let door = Arc::new(ClientService {
         proxy: components.proxy.clone(),
@@ -71,7 +71,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         hosts: ProbedHosts::default(),
         read_ahead: Default::default(),
     });
-    let front = front.zip(Front::new(door.clone(), &components.config.central_proxy));
+    let front = front.zip(ProxyFrontEnd::new(door.clone(), &components.config.central_proxy));
     let front = front.map(|(listener, front)| front.serve(listener, stopping.clone()));
     let (metalinks, until) = (components.metalinks.clone(), stopping.clone());
     let clients = tasks::spawn("clients", async move {
@@ -81,21 +81,21 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     tasks::spawn("control", control::serve(socket, components.clone(), stopping.clone()));
     if let Some((address, socket)) = icp {
         tracing::info!("listening for ICP queries on {address}");
-        tasks::spawn("icp", components.responder().serve(socket, stopping.clone()));
+        tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
     }
-    tasks::spawn("idle", components.proxy.handles().upstreams.clone().close_idle());
-    let store = components.proxy.handles().store.clone();
+    tasks::spawn("idle", components.proxy.services().upstreams.clone().close_idle());
+    let store = components.proxy.services().store.clone();
     let (site, generations, leaving) =
         (components.site.clone(), components.generations.clone(), components.drain.clone());
     store.set_watcher(Arc::new(peers::StoreWatcher { site, generations, drain: leaving }));
     components.restore_statistics().await;
-    tasks::blocking("reconcile", move || {
+    tasks::run_blocking("reconcile", move || {
         if let Err(fault) = store.report_all_entries() {
             tracing::warn!(%fault, "cannot announce all cached files to the other nodes");
         }
         store.reconcile();
     });
-    if let Err(why) = components.proxy.handles().upstreams.load_roots().await {
+    if let Err(why) = components.proxy.services().upstreams.load_ca_certificates().await {
         tracing::warn!("downloads over HTTPS will fail: {why}");
     }
     components.site.start(Arc::new(NodeHost::new(&components)), components.discovery_options());
@@ -104,19 +104,19 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     if !components.log_instructions() {
         tasks::spawn("greeting", components.clone().log_instructions_later());
     }
-    service::ready();
+    service::notify_ready();
     let notifier = components.clone();
     tasks::spawn("service manager", service::notify_periodically(move || notifier.status_line()));
 
-    signals.stop(&components).await;
-    service::stopping();
+    signals.wait_for_stop(&components).await;
+    service::notify_stopping();
     tracing::info!("stopping: waiting up to {} s for responses in progress to finish", SHUTDOWN_GRACE.as_secs());
     stop.send_replace(true);
     // Event streams never end on their own, so close them instead of waiting for the grace period.
     components.events.close();
     tokio::select! {
         _ = tokio::time::timeout(SHUTDOWN_GRACE, clients) => {}
-        () = signals.stop(&components) => tracing::info!("stopping now: received a second signal"),
+        () = signals.wait_for_stop(&components) => tracing::info!("stopping now: received a second signal"),
     }
     components.shut_down().await;
     Ok(())
@@ -124,7 +124,7 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
 
 /// Opens the listener for clients. A socket inherited from the service manager overrides the `listen` setting. That
 /// socket stays open across a restart, so new connections wait in its backlog instead of being refused.
-fn listen(config: &mut Config, inherited: Option<std::net::TcpListener>) -> anyhow::Result<TcpListener> {
+fn bind_client_port(config: &mut Config, inherited: Option<std::net::TcpListener>) -> anyhow::Result<TcpListener> {
     if let Some(inherited) = inherited {
         config.listen = inherited.local_addr()?;
         return Ok(TcpListener::from_std(inherited)?);
@@ -136,8 +136,9 @@ fn listen(config: &mut Config, inherited: Option<std::net::TcpListener>) -> anyh
             _ => "is another imirror or apt-cacher-ng running?",
         };
         let listen = config.listen;
-        let what = format!("cannot listen on {listen}: {why} Choose another address with `listen` or IMIRROR_LISTEN");
-        anyhow::Error::new(error).context(what)
+        let message =
+            format!("cannot listen on {listen}: {why} Choose another address with `listen` or IMIRROR_LISTEN");
+        anyhow::Error::new(error).context(message)
     })
 }
 
@@ -192,7 +193,7 @@ impl Signals {
 
     /// Waits for the next SIGTERM or SIGINT. Meanwhile, each SIGHUP reopens the access log and refreshes the mirror
     /// lists.
-    async fn stop(&mut self, components: &Components) {
+    async fn wait_for_stop(&mut self, components: &Components) {
         loop {
             tokio::select! {
                 _ = self.terminate.recv() => return,

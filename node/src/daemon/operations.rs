@@ -18,13 +18,13 @@ use crate::os::clock::Timestamp;
 use crate::os::{net, tasks};
 use crate::proxy::target::{Target, parse_target, unknown_path};
 use crate::repository::Repository;
-use crate::repository::metalink::Version;
-use crate::server::events::Events;
+use crate::repository::metalink::RepomdVersion;
+use crate::server::events::EventBroadcaster;
 use crate::server::lists::{SiteNode, SiteNodes};
 use crate::server::pages::Operations;
 use crate::squid::store_id;
 use crate::store::{Entry, VerifyReport};
-use crate::telemetry::history::{Series, Span, TrafficTotals};
+use crate::telemetry::history::{Series, TimeSpan, TrafficTotals};
 use crate::telemetry::metrics;
 use crate::telemetry::redaction::Hide;
 use crate::telemetry::status::{
@@ -41,17 +41,17 @@ const POPULAR_SHOWN: usize = 20;
 
 impl Operations for Components {
     fn status(&self) -> Status {
-        let usage = self.proxy.handles().store.usage();
-        let shares = self.proxy.handles().store.shares().into_iter().filter(|(_, bytes)| *bytes > 0);
+        let usage = self.proxy.services().store.usage();
+        let shares = self.proxy.services().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.address();
         let traffic = self.telemetry.traffic();
         // Update this node's history first, because the site totals below include it.
-        let history = self.recorder.totals(self.clock.wall(), &traffic);
-        let popular = self.site.popular(POPULAR_SHOWN).into_iter();
+        let history = self.recorder.totals(self.clock.wall_time(), &traffic);
+        let popular = self.site.popular_packages(POPULAR_SHOWN).into_iter();
         let refused = self.telemetry.refused_clients();
         let strangers: Vec<IpAddr> =
             refused.iter().take(SUGGESTED_CLIENTS_MAX).filter_map(|it| it.name.parse().ok()).collect();
-        let permit = if strangers.is_empty() { String::new() } else { self.config.clients.with(strangers) };
+        let permit = if strangers.is_empty() { String::new() } else { self.config.clients.describe_with(strangers) };
         let configured = self.config.repos.iter().map(|(name, repo)| Repo {
             name: name.clone(),
             upstreams: self.repos.mirrors(name).iter().map(ToString::to_string).collect(),
@@ -76,7 +76,7 @@ impl Operations for Components {
                 started: self.started,
                 address: address.clone(),
             },
-            site: peers::status(self, &usage, &address),
+            site: peers::site_status(self, &usage, &address),
             cache: Cache {
                 objects: usage.objects,
                 bytes: usage.bytes,
@@ -84,7 +84,7 @@ impl Operations for Components {
                 shares: shares.map(|(share, bytes)| (share.label().to_owned(), bytes)).collect(),
             },
             traffic,
-            downloads: self.proxy.handles().downloads.status(self.clock.now()),
+            downloads: self.proxy.services().downloads.status(self.clock.now()),
             popular: popular
                 .map(|it| PopularPackage { name: it.name, demand: it.demand, copies: it.copies as u64 })
                 .collect(),
@@ -101,18 +101,18 @@ impl Operations for Components {
     }
 
     fn health(&self) -> Health {
-        let mut unreachable = self.proxy.handles().upstreams.health();
+        let mut unreachable = self.proxy.services().upstreams.failing_hosts();
         // A mistyped host name is not a health problem of the node. It still appears in the list of errors.
         unreachable.retain(|(host, fault)| !matches!(fault.cause, Cause::NameNotFound { .. }) || self.is_in_use(host));
         Health {
-            degraded: self.proxy.handles().store.usage().degraded.into_iter().collect(),
+            degraded: self.proxy.services().store.usage().degraded.into_iter().collect(),
             unreachable: unreachable.into_iter().map(|(host, fault)| format!("{host}: {fault}")).collect(),
         }
         .hidden()
     }
 
     fn metrics(&self) -> String {
-        metrics::render(&self.telemetry, &self.status(), &self.health(), self.site.counts())
+        metrics::render_metrics(&self.telemetry, &self.status(), &self.health(), self.site.counts())
     }
 
     fn now(&self) -> Timestamp {
@@ -123,19 +123,19 @@ impl Operations for Components {
         Box::pin(self.refresh_reports())
     }
 
-    fn series(&self, span: Span) -> BoxFuture<'_, Series> {
+    fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series> {
         Box::pin(self.site_series(span))
     }
 
-    fn recent(&self) -> Series {
+    fn recent_series(&self) -> Series {
         self.site_recent()
     }
 
-    fn hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
+    fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
         self.site_hours()
     }
 
-    fn events(&self) -> &Events {
+    fn events(&self) -> &EventBroadcaster {
         &self.events
     }
 
@@ -158,27 +158,27 @@ impl Operations for Components {
         };
         let mut nodes: Vec<SiteNode> = self.site.nodes_by_load(0).into_iter().map(node).collect();
         nodes.sort_by(|one, other| one.id.cmp(&other.id));
-        SiteNodes { own_id: self.site.own().to_string(), nodes }
+        SiteNodes { own_id: self.site.own_node_id().to_string(), nodes }
     }
 
     fn site_keys(&self) -> &SiteKeys {
         &self.site_keys
     }
 
-    fn reaches<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool> {
-        Box::pin(self.proxy.handles().upstreams.reaches(url))
+    fn is_reachable<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool> {
+        Box::pin(self.proxy.services().upstreams.is_reachable(url))
     }
 
     fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
-        Box::pin(self.metalinks.follow(list))
+        Box::pin(self.metalinks.follow_mirror_list(list))
     }
 
     fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
         Box::pin(self.metalinks.refresh_if_stale(repo))
     }
 
-    fn version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<Version>> {
-        Box::pin(self.proxy.snapshots.version(key))
+    fn metalink_version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>> {
+        Box::pin(self.proxy.snapshots.metalink_version(key))
     }
 
     fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
@@ -191,7 +191,7 @@ impl Operations for Components {
             let named = self.repos.resolve(&url);
             let (classified, entry, would) = self.proxy.explain(&named.key).await;
             let in_memory = |entry: &Entry| {
-                self.proxy.handles().store.lookup_hot(&entry.key).is_some_and(|hot| hot.blob.in_memory())
+                self.proxy.services().store.lookup_hot(&entry.key).is_some_and(|hot| hot.blob.in_memory())
             };
             let stored = entry.map(|entry| StoredObject {
                 object: entry.object.to_string(),
@@ -203,15 +203,15 @@ impl Operations for Components {
             });
             let listed = self.listed_checksum(&named.key, stored.as_ref());
             let name = package_name(&named.key);
-            let popularity = name.and_then(|name| self.site.demand(&name));
-            let nodes = self.holders(&named.key);
+            let popularity = name.and_then(|name| self.site.demand_for(&name));
+            let nodes = self.nodes_holding(&named.key);
             let would = match (&stored, nodes.first()) {
                 (None, Some(node)) if classified.class.is_repository_content() => format!("get it from {node}"),
                 _ => would.into(),
             };
             let download = self
                 .proxy
-                .handles()
+                .services()
                 .downloads
                 .status(self.clock.now())
                 .into_iter()
@@ -233,7 +233,7 @@ impl Operations for Components {
         })
     }
 
-    fn why(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
+    fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
         Box::pin(async move { self.explain(&name).await })
     }
 
@@ -255,7 +255,7 @@ impl Operations for Components {
         if let Some(in_progress) = verifying.filter(|verify| !verify.finished) {
             return in_progress;
         }
-        let store = self.proxy.handles().store.clone();
+        let store = self.proxy.services().store.clone();
         let begun = VerifyProgress { objects_total: store.usage().objects, ..VerifyProgress::default() };
         *verifying = Some(begun);
         let shared = self.verifying.clone();
@@ -281,7 +281,7 @@ impl Operations for Components {
         begun
     }
 
-    fn verify(&self) -> Option<VerifyProgress> {
+    fn verify_progress(&self) -> Option<VerifyProgress> {
         *self.verifying.lock()
     }
 
@@ -290,22 +290,22 @@ impl Operations for Components {
     }
 
     fn prefetches(&self) -> Vec<status::Prefetch> {
-        self.prefetcher.list().hidden()
+        self.prefetcher.planned_files().hidden()
     }
 
     fn begin_import(&self, dir: String) -> status::ImportProgress {
         self.importing.begin(&self.proxy.fetcher, dir.into())
     }
 
-    fn import(&self) -> Option<status::ImportProgress> {
+    fn import_progress(&self) -> Option<status::ImportProgress> {
         self.importing.progress().hidden()
     }
 
     fn begin_drain(&self) -> DrainProgress {
-        self.drain.begin(&self.proxy.handles().store, &self.proxy.handles().downloads, &self.site)
+        self.drain.begin(&self.proxy.services().store, &self.proxy.services().downloads, &self.site)
     }
 
-    fn drain(&self) -> Option<DrainProgress> {
+    fn drain_progress(&self) -> Option<DrainProgress> {
         self.drain.progress()
     }
 
@@ -331,8 +331,8 @@ impl Components {
     }
 
     /// Returns the names of the peers that the file would be requested from, best source first.
-    fn holders(&self, url: &Url) -> Vec<String> {
-        let plans = self.keys_of(url).map(|key| self.site.plan(&key).sources);
+    fn nodes_holding(&self, url: &Url) -> Vec<String> {
+        let plans = self.keys_of(url).map(|key| self.site.plan_fetch(&key).sources);
         let sources = plans.max_by_key(Vec::len).unwrap_or_default();
         sources.into_iter().map(|source| self.site.name_of(source.peer)).collect()
     }
@@ -359,8 +359,10 @@ impl Components {
             match parse_target(&Method::GET, &uri, &HeaderMap::new(), is_repo, |_| false, None)? {
                 Target::Resource(url) => Ok(url),
                 Target::Repo { name, rest } => Ok(self.repos.resolve_path(&name, &rest)?.key),
-                Target::List { list, rest } => Ok(self.repos.follow(&list, self.clock.now())?.resolve_path(&rest)?.key),
-                Target::Above(path) => Err(unknown_path(&path)),
+                Target::MirrorList { list, rest } => {
+                    Ok(self.repos.follow_mirror_list(&list, self.clock.now())?.resolve_path(&rest)?.key)
+                }
+                Target::AboveRepo(path) => Err(unknown_path(&path)),
                 _ => Err(bad("this URL refers to the node itself, not to a cached file".into())),
             }
         };
@@ -371,7 +373,7 @@ impl Components {
     /// Converts a list of nodes to their client addresses, with `None` for this node. Peers without a client address
     /// are omitted, because they do not serve clients.
     fn client_addresses(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
-        let own = self.site.own();
+        let own = self.site.own_node_id();
         let listed = |(node, address): (_, Option<SocketAddr>)| match node == own {
             true => Some(None),
             false => address.map(Some),
@@ -407,7 +409,7 @@ impl Components {
         };
         let digest = listed.checksum.map(|checksum| checksum.digest.to_string());
         Some(status::ListedChecksum {
-            root: listed.root.to_string(),
+            root: listed.top_level.to_string(),
             generation: if listed.is_current { "current" } else { "earlier" }.into(),
             verified: stored.filter(|_| digest.is_some()).map(|stored| stored.digest == digest),
             digest,

@@ -11,17 +11,17 @@ use super::Components;
 use super::drain::DrainState;
 use crate::cluster;
 use crate::cluster::links::PeerStream;
-use crate::cluster::site::{Host, Load, PurgeOrder};
+use crate::cluster::site::{Load, PurgeOrder, SiteHost};
 use crate::content::KeyHash;
 use crate::family::Class;
 use crate::os::load::CpuLoad;
 use crate::proxy::Proxy;
 use crate::repository::Generations;
-use crate::server::peer::{Limits, PeerService};
-use crate::store::{Copies, Entry, Usage, Watcher};
+use crate::server::peer::{PeerService, TransferLimits};
+use crate::store::{Copies, Entry, StoreObserver, StoreUsage};
 use crate::telemetry::status::{Member, Neighbour, Site};
 
-/// Implements the `Host` callbacks through which the cluster serves, copies and purges this node's objects.
+/// Implements the `SiteHost` callbacks through which the cluster serves, copies and purges this node's objects.
 pub(super) struct NodeHost {
     proxy: Proxy,
     service: PeerService,
@@ -34,7 +34,7 @@ pub(super) struct NodeHost {
 impl NodeHost {
     pub(super) fn new(components: &Arc<Components>) -> Self {
         let (fetcher, telemetry) = (components.proxy.fetcher.clone(), components.telemetry.clone());
-        let service = PeerService::new(fetcher, telemetry, components.clock.clone(), Limits::default());
+        let service = PeerService::new(fetcher, telemetry, components.clock.clone(), TransferLimits::default());
         let forgetting = Arc::new(Semaphore::new(1));
         Self {
             proxy: components.proxy.clone(),
@@ -46,19 +46,19 @@ impl NodeHost {
     }
 }
 
-impl Host for NodeHost {
+impl SiteHost for NodeHost {
     fn serve(&self, peer: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         let service = self.service.clone();
         Box::pin(async move {
             let ended = service.serve(peer, &mut stream).await;
             tracing::debug!(node = %peer, ?ended, "finished serving a peer");
-            stream.sent().await;
+            stream.wait_until_sent().await;
         })
     }
 
-    fn copy(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool> {
+    fn copy_from_peer(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool> {
         let fetcher = self.proxy.fetcher.clone();
-        Box::pin(async move { fetcher.copy(key, from).await })
+        Box::pin(async move { fetcher.copy_from_peer(key, from).await })
     }
 
     fn purge(&self, order: PurgeOrder) -> BoxFuture<'static, u64> {
@@ -71,13 +71,13 @@ impl Host for NodeHost {
     }
 
     fn load(&self) -> Load {
-        let usage = self.proxy.handles().store.usage();
+        let usage = self.proxy.services().store.usage();
         let free = usage.limit_bytes.saturating_sub(usage.bytes) as f64 / usage.limit_bytes.max(1) as f64;
-        Load { load: scale_to_byte(self.cpu_load.now()), free_space: scale_to_byte(free), bytes: usage.bytes }
+        Load { load: scale_to_byte(self.cpu_load.current()), free_space: scale_to_byte(free), bytes: usage.bytes }
     }
 
     fn share_uplink(&self, nodes: usize) -> bool {
-        self.proxy.handles().upstreams.share_rate_limit(nodes)
+        self.proxy.services().upstreams.share_rate_limit(nodes)
     }
 
     fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {
@@ -93,11 +93,11 @@ pub(super) struct StoreWatcher {
     pub(super) drain: DrainState,
 }
 
-impl Watcher for StoreWatcher {
-    fn stored(&self, entry: &Entry) {
+impl StoreObserver for StoreWatcher {
+    fn on_stored(&self, entry: &Entry) {
         // Only repository content is shared with peers.
         if entry.class.is_repository_content() {
-            let is_new = self.drain.progress().is_some() && !self.site.has(&entry.key);
+            let is_new = self.drain.progress().is_some() && !self.site.peer_has(&entry.key);
             self.site.set_cached(&entry.key, true);
             if is_new {
                 self.drain.queue_new_object(entry.key);
@@ -105,7 +105,7 @@ impl Watcher for StoreWatcher {
         }
     }
 
-    fn removed(&self, key: &KeyHash) {
+    fn on_removed(&self, key: &KeyHash) {
         self.site.set_cached(key, false);
     }
 
@@ -132,12 +132,12 @@ fn scale_to_byte(part: f64) -> u8 {
 }
 
 /// Returns a node's name, or its ID if it has not announced a name yet.
-pub(super) fn name(member: &MemberStatus) -> String {
+pub(super) fn member_name(member: &MemberStatus) -> String {
     if member.name.is_empty() { member.node.to_string() } else { member.name.clone() }
 }
 
 /// Builds the site section of the status. This node is listed first, followed by its peers in order of their IDs.
-pub(super) fn status(components: &Components, usage: &Usage, address: &str) -> Site {
+pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: &str) -> Site {
     let status = components.site.status();
     let load = |load: u8| f64::from(load) / 255.0;
     let own = Member {
@@ -153,7 +153,7 @@ pub(super) fn status(components: &Components, usage: &Usage, address: &str) -> S
     };
     let member = |member: &MemberStatus| {
         let head = member.head;
-        let report = components.site_reports.report(member.node);
+        let report = components.site_reports.report_of(member.node);
         // `head.count` counts keys, so an object with several keys counts several times. The report counts each object
         // once, but can include objects that peers cannot request. Use the smaller number.
         let reported = report.as_ref().and_then(|report| report.cache.as_ref()).map_or(u64::MAX, |cache| cache.objects);
@@ -163,7 +163,7 @@ pub(super) fn status(components: &Components, usage: &Usage, address: &str) -> S
             _ => "alive",
         };
         Member {
-            name: name(member),
+            name: member_name(member),
             id: member.node.to_string(),
             address: member.client_address.map_or_else(String::new, |address| address.to_string()),
             state: state.into(),
@@ -177,14 +177,14 @@ pub(super) fn status(components: &Components, usage: &Usage, address: &str) -> S
     Site {
         id: components.identity.site.to_string(),
         nodes: std::iter::once(own).chain(status.members.iter().map(member)).collect(),
-        history: components.recorder.site_totals(components.clock.wall()),
+        history: components.recorder.site_totals(components.clock.wall_time()),
         neighbours: components
             .site
             .neighbours()
             .into_iter()
             .map(|it| Neighbour { site: it.site, name: it.name })
             .collect(),
-        gone: components.departed.observe(
+        gone: components.departed.observe_members(
             &status.members,
             |node| components.site.has_left(node),
             components.clock.now(),

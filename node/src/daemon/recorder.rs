@@ -12,7 +12,9 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
 use crate::server::pages;
-use crate::telemetry::history::{Changes, Counts, File, History, Series, SiteHistory, Span, TrafficTotals};
+use crate::telemetry::history::{
+    History, HistoryChanges, HistoryFile, Series, SiteHistory, TimeSpan, TotalsByNode, TrafficTotals,
+};
 use crate::telemetry::status::{PersistentTotals, Traffic};
 
 /// The interval between samples, which is also the update interval of the web UI.
@@ -30,46 +32,46 @@ pub(super) struct Recorder {
     site: Mutex<SiteHistory>,
     /// The totals that were last written to disk, used to skip writes when nothing has changed.
     written: Mutex<(TrafficTotals, SiteHistory)>,
-    files: Arc<Mutex<Files>>,
+    files: Arc<Mutex<HistoryFiles>>,
 }
 
-struct Files {
+struct HistoryFiles {
     /// The history file, or `None` if it could not be opened. The history is then kept in memory only.
-    history: Option<File>,
+    history: Option<HistoryFile>,
     site: PathBuf,
 }
 
 impl Recorder {
-    /// Opens the history files in the state directory. `site` and `own` are the IDs of the site and of this node.
-    /// Blocks on the disk.
+    /// Opens the history files in the state directory. `site` and `own` are the IDs of the site and of this
+    /// node. Blocks on the disk.
     pub(super) fn open(dir: &Path, site: String, own: String, now: Timestamp) -> Self {
         let path = dir.join("traffic");
-        let opened = File::open(&path, &dir.join("history")).inspect_err(|error| {
+        let opened = HistoryFile::open(&path, &dir.join("history")).inspect_err(|error| {
             tracing::warn!(%error, file = %path.display(), "cannot open the traffic history; it will be lost on restart");
         });
         let (file, history) =
             opened.map_or_else(|_| (None, History::default()), |(file, history)| (Some(file), history));
-        let files = Files { history: file, site: dir.join("traffic-of-site") };
-        let known = std::fs::read(&files.site).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        let known: SiteHistory = known.unwrap_or_default();
+        let files = HistoryFiles { history: file, site: dir.join("traffic-of-site") };
+        let saved = std::fs::read(&files.site).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let saved: SiteHistory = saved.unwrap_or_default();
         let recorder = Self {
-            site: Mutex::new(known.resumed(site, own, &totals(&history, now))),
+            site: Mutex::new(saved.resumed(site, own, &persistent_totals(&history, now))),
             history: Mutex::new(history),
             written: Mutex::default(),
             files: Arc::new(Mutex::new(files)),
         };
-        recorder.merge_peer_totals(&Counts::new(), now);
+        recorder.merge_peer_totals(&TotalsByNode::new(), now);
         recorder
     }
 
-    pub(super) fn with<T>(&self, work: impl FnOnce(&mut History) -> T) -> T {
+    pub(super) fn with_history<T>(&self, work: impl FnOnce(&mut History) -> T) -> T {
         work(&mut self.history.lock())
     }
 
     /// Records a sample, and returns this node's up-to-date totals.
     pub(super) fn totals(&self, now: Timestamp, traffic: &Traffic) -> PersistentTotals {
-        self.record(now, traffic);
-        self.with(|history| totals(history, now))
+        self.record_sample(now, traffic);
+        self.with_history(|history| persistent_totals(history, now))
     }
 
     /// Returns the traffic totals summed over all nodes.
@@ -78,50 +80,50 @@ impl Recorder {
     }
 
     /// Returns the totals of each known node, to be sent to a peer.
-    pub(super) fn counts(&self) -> Counts {
+    pub(super) fn counts_by_node(&self) -> TotalsByNode {
         self.site.lock().counts().clone()
     }
 
     /// Returns this node's totals in the form that it reports to peers.
-    pub(super) fn own(&self, now: Timestamp) -> PersistentTotals {
-        let counted = self.with(|history| totals(history, now));
-        self.site.lock().own(&counted)
+    pub(super) fn own_totals(&self, now: Timestamp) -> PersistentTotals {
+        let counted = self.with_history(|history| persistent_totals(history, now));
+        self.site.lock().own_totals(&counted)
     }
 
-    pub(super) fn record(&self, now: Timestamp, traffic: &Traffic) {
-        self.with(|history| history.record(now, TrafficTotals::from(traffic)));
-        self.merge_peer_totals(&Counts::new(), now);
+    pub(super) fn record_sample(&self, now: Timestamp, traffic: &Traffic) {
+        self.with_history(|history| history.record(now, TrafficTotals::from(traffic)));
+        self.merge_peer_totals(&TotalsByNode::new(), now);
     }
 
     /// Merges the totals received from a peer into the site's table, and updates this node's own entry.
-    pub(super) fn merge_peer_totals(&self, counts: &Counts, now: Timestamp) {
+    pub(super) fn merge_peer_totals(&self, counts: &TotalsByNode, now: Timestamp) {
         let (mut history, mut site) = (self.history.lock(), self.site.lock());
         counts.iter().for_each(|(node, told)| site.merge(node, *told, now));
         history.raise_to(&site.own_total());
-        site.count(&totals(&history, now), now);
+        site.record_own(&persistent_totals(&history, now), now);
     }
 
     /// Writes the history to disk if the totals have changed since the last write.
     pub(super) async fn save_if_changed(&self) {
-        let now = (self.with(|history| history.total()), self.site.lock().clone());
+        let now = (self.with_history(|history| history.total()), self.site.lock().clone());
         if *self.written.lock() != now {
             self.write().await;
         }
     }
 
     pub(super) async fn write(&self) {
-        let (changes, site) = (self.with(History::take_changes), self.site.lock().clone());
-        *self.written.lock() = (self.with(|history| history.total()), site.clone());
+        let (changes, site) = (self.with_history(History::take_changes), self.site.lock().clone());
+        *self.written.lock() = (self.with_history(|history| history.total()), site.clone());
         let files = self.files.clone();
         let write = move || files.lock().write(changes, &site);
-        if let Ok(Err(error)) = tasks::blocking("write the history", write).await {
+        if let Ok(Err(error)) = tasks::run_blocking("write the history", write).await {
             tracing::warn!(%error, "cannot save the traffic history");
         }
     }
 }
 
-impl Files {
-    fn write(&mut self, changes: Changes, site: &SiteHistory) -> std::io::Result<()> {
+impl HistoryFiles {
+    fn write(&mut self, changes: HistoryChanges, site: &SiteHistory) -> std::io::Result<()> {
         let new = self.site.with_extension("new");
         std::fs::write(&new, serde_json::to_vec(site)?)?;
         std::fs::rename(new, &self.site)?;
@@ -129,22 +131,22 @@ impl Files {
     }
 }
 
-fn totals(history: &History, now: Timestamp) -> PersistentTotals {
+fn persistent_totals(history: &History, now: Timestamp) -> PersistentTotals {
     let midnight = now.midnight();
     PersistentTotals { today: history.since(midnight, now), total: history.total(), midnight }
 }
 
 impl Components {
-    pub(super) fn own_series(&self, span: Span) -> Series {
-        self.recorder.with(|history| history.series(span, self.clock.wall()))
+    pub(super) fn own_series(&self, span: TimeSpan) -> Series {
+        self.recorder.with_history(|history| history.series(span, self.clock.wall_time()))
     }
 
     pub(super) fn own_recent(&self) -> Series {
-        self.recorder.with(|history| history.recent(Span::Hour, self.clock.wall()))
+        self.recorder.with_history(|history| history.recent(TimeSpan::Hour, self.clock.wall_time()))
     }
 
     pub(super) fn own_hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
-        self.recorder.with(|history| history.hours(self.clock.wall(), HOURS_SHOWN))
+        self.recorder.with_history(|history| history.hourly_totals(self.clock.wall_time(), HOURS_SHOWN))
     }
 }
 
@@ -157,20 +159,24 @@ pub(super) async fn record_periodically(components: Arc<Components>, mut stoppin
             _ = tick.tick() => {}
             _ = stopping.wait_for(|stop| *stop) => return,
         }
-        components.recorder.record(components.clock.wall(), &components.telemetry.traffic());
-        components.departed.observe(
+        components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic());
+        components.departed.observe_members(
             &components.site.status().members,
             |node| components.site.has_left(node),
             components.clock.now(),
         );
-        if components.events.listeners() > 0 {
+        if components.events.listener_count() > 0 {
             components.refresh_reports().await;
             components.events.broadcast(|| pages::snapshot(&*components));
         }
-        let losses = components.proxy.handles().store.index_losses();
+        let losses = components.proxy.services().store.index_losses();
         if std::mem::replace(&mut index_losses, losses) != losses {
             let detail = "the cache index was unusable and is being rebuilt from the cached files".into();
-            components.telemetry.failed(components.clock.now(), "index.redb", &Fault::new(Cause::Disk { detail }));
+            components.telemetry.count_and_record_failure(
+                components.clock.now(),
+                "index.redb",
+                &Fault::new(Cause::Disk { detail }),
+            );
         }
         looks += 1;
         if looks.is_multiple_of(SAMPLES_PER_EXCHANGE) {

@@ -7,26 +7,26 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 
 use crate::server::setup;
-use crate::store::Usage;
+use crate::store::StoreUsage;
 
 /// The minimum interval between status updates. The status is sent only when it has changed.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) fn ready() {
-    notify(&[NotifyState::Ready]);
+pub(super) fn notify_ready() {
+    notify_systemd(&[NotifyState::Ready]);
 }
 
-pub(super) fn stopping() {
-    notify(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
+pub(super) fn notify_stopping() {
+    notify_systemd(&[NotifyState::Stopping, NotifyState::Status("stopping")]);
 }
 
 /// Sends status updates and watchdog pings forever. If the runtime hangs, the pings stop, and a unit with a watchdog is
 /// restarted.
 pub(super) async fn notify_periodically(line: impl Fn() -> String) {
-    notify_loop(sd_notify::watchdog_enabled(), line, notify).await;
+    notify_loop(sd_notify::watchdog_enabled(), line, notify_systemd).await;
 }
 
-fn notify(states: &[NotifyState<'_>]) {
+fn notify_systemd(states: &[NotifyState<'_>]) {
     // Ignore errors, because there may be no service manager.
     let _ = sd_notify::notify(states);
 }
@@ -58,7 +58,7 @@ async fn notify_loop(
 }
 
 /// Returns the status line that `systemctl status` displays.
-pub(super) fn status_line(usage: &Usage, downloads: usize) -> String {
+pub(super) fn status_line(usage: &StoreUsage, downloads: usize) -> String {
     let gib = |bytes: u64| bytes as f64 / (1u64 << 30) as f64;
     let stored = format!(
         "{} objects, {:.1} of {:.1} GiB; {downloads} downloads",
@@ -99,8 +99,8 @@ mod tests {
     use super::*;
     use std::cell::{Cell, RefCell};
 
-    fn usage(degraded: Option<&str>) -> Usage {
-        Usage {
+    fn usage(degraded: Option<&str>) -> StoreUsage {
+        StoreUsage {
             objects: 7,
             bytes: 3 << 29,
             limit_bytes: 50 << 30,
@@ -135,7 +135,7 @@ Web UI: http://localhost:3142/-/
 
     /// Runs the notifier for `time`, with a status that changes every 8 seconds. Returns the number of watchdog pings
     /// and the status lines that were sent.
-    async fn told(timeout: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
+    async fn run_notify_loop(timeout: Option<Duration>, time: Duration) -> (usize, Vec<String>) {
         let (alive, lines) = (Cell::new(0), RefCell::new(Vec::new()));
         let started = tokio::time::Instant::now();
         let line = || format!("{} s", started.elapsed().as_secs() / 8);
@@ -158,11 +158,11 @@ Web UI: http://localhost:3142/-/
     async fn it_is_told_in_time_and_not_too_often() {
         let time = Duration::from_millis(20_500);
         let lines = vec!["0 s".to_owned(), "1 s".into(), "2 s".into()];
-        assert_eq!(told(None, time).await, (0, lines.clone()));
+        assert_eq!(run_notify_loop(None, time).await, (0, lines.clone()));
         // The watchdog is pinged at least twice per timeout.
-        assert_eq!(told(Some(Duration::from_secs(2)), time).await, (21, lines.clone()));
-        assert_eq!(told(Some(Duration::from_secs(60)), time).await, (5, lines));
+        assert_eq!(run_notify_loop(Some(Duration::from_secs(2)), time).await, (21, lines.clone()));
+        assert_eq!(run_notify_loop(Some(Duration::from_secs(60)), time).await, (5, lines));
         // A watchdog timeout of zero must not cause a panic.
-        assert!(told(Some(Duration::ZERO), Duration::from_millis(10)).await.0 >= 5);
+        assert!(run_notify_loop(Some(Duration::ZERO), Duration::from_millis(10)).await.0 >= 5);
     }
 }

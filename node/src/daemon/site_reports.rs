@@ -15,11 +15,11 @@ use super::{Components, peers};
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
 use crate::server::pages::Operations;
-use crate::telemetry::history::{Counts, Series, Span, TrafficTotals};
+use crate::telemetry::history::{Series, TimeSpan, TotalsByNode, TrafficTotals};
 use crate::telemetry::status::Report;
 
 /// How long a status request waits for reports from peers.
-const TIMEOUT: Duration = Duration::from_millis(400);
+const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Reports younger than this are reused instead of being requested again.
 const REUSE_AGE_MAX: Duration = Duration::from_millis(1500);
@@ -49,7 +49,7 @@ struct NodeReport {
     /// The peer's transfer rates in the two most recent intervals.
     recent: Option<Series>,
     /// The traffic totals of all nodes, as known to the peer.
-    counted: Counts,
+    counted: TotalsByNode,
 }
 
 /// The most recent report from each peer.
@@ -57,59 +57,62 @@ struct NodeReport {
 pub(super) struct SiteReports {
     reports: Mutex<BTreeMap<NodeId, (Instant, NodeReport)>>,
     /// The time of the last refresh. The lock is held during a refresh, so that concurrent callers share it.
-    looking: tokio::sync::Mutex<Option<Instant>>,
+    refresh_lock: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl SiteReports {
     /// Returns the most recent report from a peer, if there is one.
-    pub(super) fn report(&self, node: NodeId) -> Option<Report> {
-        self.open().get(&node).map(|(_, reports)| reports.report.clone())
+    pub(super) fn report_of(&self, node: NodeId) -> Option<Report> {
+        self.lock_reports().get(&node).map(|(_, reports)| reports.report.clone())
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, NodeReport)>> {
+    fn lock_reports(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Instant, NodeReport)>> {
         self.reports.lock()
     }
 }
 
 impl Components {
-    /// Requests new reports from all peers unless the current ones are fresh. Waits at most [`TIMEOUT`] for responses.
+    /// Requests new reports from all peers unless the current ones are fresh. Waits at most [`REPORT_TIMEOUT`] for
+    /// responses.
     pub(super) async fn refresh_reports(&self) {
-        let mut looked = self.site_reports.looking.lock().await;
+        let mut looked = self.site_reports.refresh_lock.lock().await;
         if looked.is_some_and(|looked| looked.elapsed() < REUSE_AGE_MAX) {
             return;
         }
         let reports: Vec<(NodeId, NodeReport)> = self.query_all(REPORT_QUERY).await;
         *looked = Some(Instant::now());
         for (node, reports) in &reports {
-            self.recorder.merge_peer_totals(&reports.counted, self.clock.wall());
+            self.recorder.merge_peer_totals(&reports.counted, self.clock.wall_time());
             // Older versions report only their own totals.
-            self.recorder
-                .merge_peer_totals(&Counts::from([(node.to_string(), reports.report.history)]), self.clock.wall());
+            self.recorder.merge_peer_totals(
+                &TotalsByNode::from([(node.to_string(), reports.report.history)]),
+                self.clock.wall_time(),
+            );
         }
         {
-            let mut all = self.site_reports.open();
+            let mut all = self.site_reports.lock_reports();
             all.retain(|_, (at, _)| at.elapsed() < AGE_MAX);
             all.extend(reports.into_iter().map(|(node, reports)| (node, (Instant::now(), reports))));
         }
         // Save the totals before they are displayed, so that they do not appear to decrease after a crash.
-        self.recorder.record(self.clock.wall(), &self.telemetry.traffic());
+        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
         self.recorder.save_if_changed().await;
     }
 
     /// Exchanges the table of traffic totals with up to `nodes` randomly chosen peers.
     pub(super) async fn exchange_totals(&self, nodes: usize) {
-        let counts = self.recorder.counts();
+        let counts = self.recorder.counts_by_node();
         let Ok(query) = serde_json::to_string(&counts).map(|counts| format!("{TOTALS_QUERY}{counts}")) else { return };
         let mut members = self.site.status().members;
         members.retain(|member| member.connected);
         members.sort_by_cached_key(|_| entropy::random_bytes());
         members.truncate(nodes);
-        let reports: Vec<(NodeId, Counts)> = self.query_peer(members, &query, TIMEOUT).await;
-        reports.iter().for_each(|(_, counts)| self.recorder.merge_peer_totals(counts, self.clock.wall()));
+        let reports: Vec<(NodeId, TotalsByNode)> = self.query_peer(members, &query, REPORT_TIMEOUT).await;
+        reports.iter().for_each(|(_, counts)| self.recorder.merge_peer_totals(counts, self.clock.wall_time()));
     }
 
     /// Returns the transfer rates over `span`, summed over all nodes.
-    pub(super) async fn site_series(&self, span: Span) -> Series {
+    pub(super) async fn site_series(&self, span: TimeSpan) -> Series {
         let mut all = self.own_series(span);
         let others: Vec<(NodeId, Series)> = self.query_all(span.name()).await;
         others.iter().for_each(|(_, series)| all.add(series));
@@ -120,7 +123,7 @@ impl Components {
     pub(super) fn site_recent(&self) -> Series {
         let mut all = self.own_recent();
         self.site_reports
-            .open()
+            .lock_reports()
             .values()
             .filter_map(|(_, reports)| reports.recent.as_ref())
             .for_each(|series| all.add(series));
@@ -130,17 +133,18 @@ impl Components {
     /// Returns the hourly traffic totals of the whole site, newest first.
     pub(super) fn site_hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
         let mut all: BTreeMap<Timestamp, TrafficTotals> = self.own_hours().into_iter().collect();
-        for (at, sums) in self.site_reports.open().values().flat_map(|(_, reports)| &reports.hours) {
+        for (at, sums) in self.site_reports.lock_reports().values().flat_map(|(_, reports)| &reports.hours) {
             let sum = all.entry(*at).or_default();
             *sum = sum.plus(sums);
         }
         all.into_iter().rev().take(super::HOURS_SHOWN).collect()
     }
 
-    /// Queries all peers for their data on the files that match `name`. Each result is paired with the peer's name.
+    /// Queries all peers for their data on the files that match `name`. Each result is paired with the peer's
+    /// name.
     pub(super) async fn peer_file_histories(&self, name: &str) -> Vec<(String, Vec<FileHistory>)> {
         let members = self.site.status().members;
-        let names: BTreeMap<NodeId, String> = members.iter().map(|it| (it.node, peers::name(it))).collect();
+        let names: BTreeMap<NodeId, String> = members.iter().map(|it| (it.node, peers::member_name(it))).collect();
         let known = self.query_peer(members, &format!("{WHY_QUERY}{name}"), WHY_TIMEOUT).await;
         known.into_iter().filter_map(|(node, known)| Some((names.get(&node)?.clone(), known))).collect()
     }
@@ -150,28 +154,28 @@ impl Components {
         if let Some(name) = query.strip_prefix(WHY_QUERY) {
             return serde_json::to_string(&self.file_histories(name).await.ok()?).ok();
         }
-        if let Some(span) = Span::from_name(query) {
+        if let Some(span) = TimeSpan::from_name(query) {
             return serde_json::to_string(&self.own_series(span)).ok();
         }
         if let Some(counts) = query.strip_prefix(TOTALS_QUERY) {
-            self.recorder.merge_peer_totals(&serde_json::from_str(counts).ok()?, self.clock.wall());
-            return serde_json::to_string(&self.recorder.counts()).ok();
+            self.recorder.merge_peer_totals(&serde_json::from_str(counts).ok()?, self.clock.wall_time());
+            return serde_json::to_string(&self.recorder.counts_by_node()).ok();
         }
         let report = || NodeReport {
             report: Report {
-                history: self.recorder.own(self.clock.wall()),
-                ..Report::of(self.status(), self.health())
+                history: self.recorder.own_totals(self.clock.wall_time()),
+                ..Report::from_status(self.status(), self.health())
             },
             hours: self.own_hours(),
             recent: Some(self.own_recent()),
-            counted: self.recorder.counts(),
+            counted: self.recorder.counts_by_node(),
         };
         (query == REPORT_QUERY).then(report).and_then(|report| serde_json::to_string(&report).ok())
     }
 
     /// Sends a query to all connected peers, and returns the responses that arrive in time and can be parsed.
     async fn query_all<T: for<'a> Deserialize<'a>>(&self, query: &str) -> Vec<(NodeId, T)> {
-        self.query_peer(self.site.status().members, query, TIMEOUT).await
+        self.query_peer(self.site.status().members, query, REPORT_TIMEOUT).await
     }
 
     async fn query_peer<T: for<'a> Deserialize<'a>>(

@@ -10,7 +10,7 @@ use super::Components;
 use crate::os::tasks;
 
 /// The maximum size of either file, in bytes. A larger file is ignored.
-const BYTES_MAX: u64 = 1024 * 1024;
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 impl Components {
     fn names_file(&self) -> PathBuf {
@@ -24,9 +24,10 @@ impl Components {
     /// Restores the package popularity and the client statistics that an earlier run saved.
     pub(super) async fn restore_statistics(&self) {
         let (names, clients) = (self.names_file(), self.clients_file());
-        let recalled = tasks::blocking("recall names", move || {
-            let names = read(&names).and_then(|bytes| postcard::from_bytes::<Vec<(String, u32)>>(&bytes).ok());
-            let clients = read(&clients).and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        let recalled = tasks::run_blocking("recall names", move || {
+            let names =
+                read_state_file(&names).and_then(|bytes| postcard::from_bytes::<Vec<(String, u32)>>(&bytes).ok());
+            let clients = read_state_file(&clients).and_then(|bytes| serde_json::from_slice(&bytes).ok());
             (names, clients)
         });
         let Ok((names, clients)) = recalled.await else { return };
@@ -38,20 +39,20 @@ impl Components {
         let (names_file, names) = (self.names_file(), self.site.local_name_counts());
         let (clients_file, clients) = (self.clients_file(), self.telemetry.clients());
         let write = move || {
-            replace(&names_file, &postcard::to_allocvec(&names).map_err(io::Error::other)?)?;
-            replace(&clients_file, &serde_json::to_vec(&clients)?)
+            replace_state_file(&names_file, &postcard::to_allocvec(&names).map_err(io::Error::other)?)?;
+            replace_state_file(&clients_file, &serde_json::to_vec(&clients)?)
         };
-        if let Ok(Err(error)) = tasks::blocking("write names", write).await {
+        if let Ok(Err(error)) = tasks::run_blocking("write names", write).await {
             tracing::warn!(%error, "cannot save the package and client statistics");
         }
     }
 }
 
-fn read(file: &Path) -> Option<Vec<u8>> {
-    fs::metadata(file).is_ok_and(|file| file.len() <= BYTES_MAX).then(|| fs::read(file).ok())?
+fn read_state_file(file: &Path) -> Option<Vec<u8>> {
+    fs::metadata(file).is_ok_and(|file| file.len() <= FILE_BYTES_MAX).then(|| fs::read(file).ok())?
 }
 
-fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
+fn replace_state_file(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = file.with_extension("new");
     fs::write(&new, bytes)?;
     fs::rename(new, file)

@@ -138,7 +138,7 @@ impl From<Class> for Subject {
 
 /// Determines the content class, package family and embedded digest of `url`.
 pub fn classify(url: &Url) -> Classification {
-    let place = UrlPath::of(url);
+    let place = UrlPath::from_url(url);
     let found = match is_info_query(&place) {
         true => None,
         false => Family::ALL.iter().find_map(|family| Some((*family, family.rules().classify(&place)?))),
@@ -146,7 +146,7 @@ pub fn classify(url: &Url) -> Classification {
     if let Some((family, (class, digest))) = found {
         return Classification { class, family: Some(family), digest, is_installer: false };
     }
-    let (class, family, is_installer) = match installer(&place) {
+    let (class, family, is_installer) = match classify_installer_file(&place) {
         Some((family, _)) => (Class::Package, family, true),
         None if images::is_checksum_file(&place) || images::is_signature(&place) => {
             (Class::MutableMetadata, None, false)
@@ -158,18 +158,18 @@ pub fn classify(url: &Url) -> Classification {
 
 /// Returns whether `url` is a checksum file such as `SHA256SUMS`.
 pub fn is_checksum_file(url: &Url) -> bool {
-    images::is_checksum_file(&UrlPath::of(url))
+    images::is_checksum_file(&UrlPath::from_url(url))
 }
 
 /// Returns the URL of the checksum file that covers the installer file at `url`, if its installation tree has one.
 pub fn checksum_file_url(url: &Url) -> Option<Url> {
-    let (name, above) = installer(&UrlPath::of(url))?.1.list?;
+    let (name, above) = classify_installer_file(&UrlPath::from_url(url))?.1.list?;
     let dir = url.as_str().rsplitn(above + 2, '/').last()?;
     Url::parse(&format!("{dir}/{name}")).ok()
 }
 
 /// Recognises installer files. URLs with a query string are excluded, because they are usually specific to one client.
-fn installer(place: &UrlPath<'_>) -> Option<(Option<Family>, Installer)> {
+fn classify_installer_file(place: &UrlPath<'_>) -> Option<(Option<Family>, Installer)> {
     if place.parameters().next().is_some() || place.name.is_empty() || images::is_checksum_file(place) {
         return None;
     }
@@ -179,7 +179,7 @@ fn installer(place: &UrlPath<'_>) -> Option<(Option<Family>, Installer)> {
         .iter()
         .rev()
         .find_map(|family| Some((Some(*family), family.rules().distribution()?.installer(place)?)));
-    of_family.or_else(|| Some((None, images::installer(place)?)))
+    of_family.or_else(|| Some((None, images::classify_installer_file(place)?)))
 }
 
 /// Detects URLs such as `a.rpm?mirrorlist`, which request information about the file from a redirector. The format of
@@ -196,7 +196,7 @@ fn is_info_query(place: &UrlPath<'_>) -> bool {
 /// receives the original URL.
 pub fn cache_key(url: &Url) -> Url {
     let Some(query) = url.query() else { return url.clone() };
-    let place = UrlPath::of(url);
+    let place = UrlPath::from_url(url);
     let Some(idle) = Family::ALL.iter().find_map(|family| family.rules().distribution()?.ignored_parameter(&place))
     else {
         return url.clone();

@@ -17,9 +17,9 @@ pub struct Listing {
     /// The expected checksums of all listed files, keyed by relative path.
     pub files: BTreeMap<String, ExpectedChecksum>,
     /// The paths of the package indexes. An index appears once for each of its compression formats.
-    pub lists: Vec<String>,
+    pub package_indexes: Vec<String>,
     /// The digest of the top-level metadata file, if that file is itself the package index.
-    pub own: Option<Digest>,
+    pub own_digest: Option<Digest>,
     /// Maps each data type in `repomd.xml` to its path. Types stay the same between versions while file names change.
     /// Empty for `Release`, whose file names are stable.
     pub parts: BTreeMap<String, String>,
@@ -32,7 +32,7 @@ pub struct Listing {
 impl Listing {
     /// Returns the digests of all package indexes.
     pub fn digests(&self) -> impl Iterator<Item = &Digest> {
-        self.lists.iter().filter_map(|path| Some(&self.files.get(path)?.digest)).chain(&self.own)
+        self.package_indexes.iter().filter_map(|path| Some(&self.files.get(path)?.digest)).chain(&self.own_digest)
     }
 
     /// Returns all relative paths of the file with `digest`, including its `by-hash` path if the repository has one.
@@ -44,7 +44,7 @@ impl Listing {
     }
 
     /// Returns the path of the file in this generation that replaces `path` in the generation `other`.
-    pub fn counterpart<'l>(&'l self, other: &Self, path: &'l str) -> Option<&'l str> {
+    pub fn counterpart_path<'l>(&'l self, other: &Self, path: &'l str) -> Option<&'l str> {
         match other.parts.iter().find(|(_, part)| *part == path) {
             Some((kind, _)) => self.parts.get(kind).map(String::as_str),
             None => self.files.contains_key(path).then_some(path),
@@ -60,7 +60,7 @@ impl Listing {
             return Err(invalid_data("the metadata lists too many files"));
         }
         if is_list {
-            self.lists.push(path.clone());
+            self.package_indexes.push(path.clone());
         }
         self.files.insert(path, checksum);
         Ok(())
@@ -117,10 +117,10 @@ pub(super) fn release_number(dirs: &[&str]) -> Option<String> {
         let digits = text.strip_prefix('v').unwrap_or(text);
         digits.starts_with(|c: char| c.is_ascii_digit()) && digits.bytes().all(|b| b.is_ascii_digit() || b == b'.')
     };
-    dirs.iter().map(|dir| stem(dir)).find(is_number)
+    dirs.iter().map(|dir| dir_stem(dir)).find(is_number)
 }
 
 /// Returns a directory name up to its first hyphen.
-pub(super) fn stem(dir: &str) -> String {
+pub(super) fn dir_stem(dir: &str) -> String {
     dir.split('-').next().unwrap_or_default().to_owned()
 }

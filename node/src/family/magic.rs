@@ -26,8 +26,8 @@ const HTML_TAGS: [&str; 9] =
 
 /// Returns whether a body that starts with `first` can be the file at `url`. A few bytes are enough for most file
 /// types, but an HTML page can start with several hundred bytes of comments.
-pub fn is_plausible(url: &Url, first: &[u8]) -> bool {
-    let place = UrlPath::of(url);
+pub fn has_plausible_start(url: &Url, first: &[u8]) -> bool {
+    let place = UrlPath::from_url(url);
     // Only the last extension counts, so a signature such as `a.pkg.tar.zst.sig` is not expected to be zstd data.
     let all = Family::ALL.iter().flat_map(|family| family.rules().magic_numbers()).chain(&MAGIC_NUMBERS);
     let forms = all.into_iter().find(|(endings, _)| endings.iter().any(|ending| place.name.ends_with(ending)));
@@ -59,7 +59,7 @@ pub fn is_html(first: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    const PAGE: &[u8] = b"<!DOCTYPE html>\n<html><body>Please log in</body></html>";
+    const HTML_PAGE: &[u8] = b"<!DOCTYPE html>\n<html><body>Please log in</body></html>";
 
     #[test]
     fn body_with_expected_magic_bytes_is_accepted() {
@@ -91,7 +91,7 @@ mod tests {
             ("/i/debian-12-amd64.qcow2", b"QFI\xfb\0"),
         ] {
             assert!(
-                is_plausible(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
+                has_plausible_start(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
                 "{path} {first:?}"
             );
         }
@@ -100,22 +100,22 @@ mod tests {
     #[test]
     fn html_page_or_wrong_magic_bytes_are_rejected() {
         for (path, first) in [
-            ("/a-1-1.x86_64.rpm", PAGE),
+            ("/a-1-1.x86_64.rpm", HTML_PAGE),
             ("/a_1_amd64.deb", b"404 Not Found"),
             ("/a_1_amd64.deb", b"\x1f\x8b\x08"),
             ("/dists/s/main/binary-amd64/Packages.gz", b"Package: a\n"),
-            ("/dists/s/main/binary-amd64/Packages", PAGE),
+            ("/dists/s/main/binary-amd64/Packages", HTML_PAGE),
             ("/dists/s/InRelease", b"  \r\n<HTML><HEAD>"),
             ("/dists/s/Release", b"<!-- portal --><!-- 2 --><html lang=\"en\">"),
             ("/core.db", b"<script>location='/login'</script>"),
-            ("/repodata/repomd.xml", PAGE),
+            ("/repodata/repomd.xml", HTML_PAGE),
             ("/repodata/repomd.xml", b"<?xml version=\"1.0\"?>\n<!DOCTYPE html PUBLIC \"-//W3C//DTD XHTML"),
             ("/repodata/repomd.xml", b"not found"),
             ("/os/images/pxeboot/vmlinuz", b"\xef\xbb\xbf<html>"),
-            ("/i/debian-12-amd64-netinst.iso", PAGE),
+            ("/i/debian-12-amd64-netinst.iso", HTML_PAGE),
         ] {
             assert!(
-                !is_plausible(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
+                !has_plausible_start(&Url::parse(&format!("http://example.org{path}")).unwrap(), first),
                 "{path} {first:?}"
             );
         }
@@ -125,7 +125,7 @@ mod tests {
         #[test]
         fn arbitrary_first_bytes_do_not_panic(bytes in "(<!--|-->|<\\?|\\?>|<html|\\PC){0,40}", cut in 0..200_usize) {
             let url = Url::parse("http://example.org/repodata/repomd.xml").unwrap();
-            is_plausible(&url, &bytes.as_bytes()[..cut.min(bytes.len())]);
+            has_plausible_start(&url, &bytes.as_bytes()[..cut.min(bytes.len())]);
         }
     }
 }

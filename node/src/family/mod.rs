@@ -1,5 +1,5 @@
 //! Package families. Everything specific to one family is in that family's directory, and the rest of the program uses
-//! it through `FamilyRules` and `Metadata`.
+//! it through `FamilyRules` and `MetadataFormat`.
 //!
 //! A family does no I/O and knows nothing about hosts or other families. Paths are classified only by their form, and
 //! the patterns are strict, so that other content passes through unchanged.
@@ -31,10 +31,10 @@ pub use classify::{
     Class, Classification, ExpectedContent, VersionSelector, cache_key, checksum_file_url, classify, is_checksum_file,
 };
 use classify::{Installer, PathMatch};
-pub use containers::{Kind, RegistryPath};
+pub use containers::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
 pub use listing::{Listing, by_hash};
-pub use magic::{is_html, is_plausible};
+pub use magic::{has_plausible_start, is_html};
 pub use naming::{has_version, package_name, package_name_from_path};
 pub(crate) use ostree::FilezHasher;
 pub use ostree::is_libostree;
@@ -85,13 +85,13 @@ families! {
 impl Family {
     /// Returns POSIX extended regular expressions for Squid that match the unescaped path and query of this family's
     /// files. Families that use only HTTPS have none, because Squid cannot see their paths.
-    pub fn patterns(self) -> &'static [&'static str] {
-        self.rules().distribution().map_or(&[], |distribution| distribution.patterns())
+    pub fn url_patterns(self) -> &'static [&'static str] {
+        self.rules().distribution().map_or(&[], |distribution| distribution.url_patterns())
     }
 
     /// Returns the family's metadata format, if its repositories have package indexes.
-    pub fn metadata(self) -> Option<&'static dyn Metadata> {
-        self.rules().distribution().map(|distribution| distribution as &dyn Metadata)
+    pub fn metadata(self) -> Option<&'static dyn MetadataFormat> {
+        self.rules().distribution().map(|distribution| distribution as &dyn MetadataFormat)
     }
 }
 
@@ -115,7 +115,7 @@ trait FamilyRules: Sync {
 }
 
 /// Additional rules for a family of Linux distributions.
-trait Distribution: Metadata {
+trait Distribution: MetadataFormat {
     /// Classifies a path as an installer file, if it is one.
     fn installer(&self, place: &UrlPath<'_>) -> Option<Installer>;
 
@@ -125,16 +125,16 @@ trait Distribution: Metadata {
     /// Extracts a package's name and architecture from its directory and file name. Returns `None` for other files.
     fn package_name<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)>;
 
-    /// See [`Family::patterns`]. The patterns match every path that `classify` accepts, and almost nothing else.
-    fn patterns(&self) -> &'static [&'static str];
+    /// See [`Family::url_patterns`]. The patterns match every path that `classify` accepts, and almost nothing else.
+    fn url_patterns(&self) -> &'static [&'static str];
 
     /// Returns the family's package managers.
-    fn clients(&self) -> &'static [Client];
+    fn clients(&self) -> &'static [ClientTool];
 }
 
 /// A package manager, and how to configure it to use a node.
 #[derive(Debug)]
-pub struct Client {
+pub struct ClientTool {
     /// The command's name.
     pub name: &'static str,
     /// The display name, including the distributions that use this package manager.
@@ -150,7 +150,7 @@ pub struct Client {
 }
 
 /// Returns the package managers of all families.
-pub fn clients() -> impl Iterator<Item = &'static Client> {
+pub fn clients() -> impl Iterator<Item = &'static ClientTool> {
     Family::ALL
         .iter()
         .filter_map(|family| family.rules().distribution())
@@ -158,7 +158,7 @@ pub fn clients() -> impl Iterator<Item = &'static Client> {
 }
 
 /// Returns the package manager that sends this `User-Agent`.
-pub fn client_of(agent: &[u8]) -> Option<&'static Client> {
+pub fn client_of(agent: &[u8]) -> Option<&'static ClientTool> {
     clients().find(|client| client.agents.iter().any(|name| agent.starts_with(name.as_bytes())))
 }
 
@@ -166,36 +166,40 @@ pub fn client_of(agent: &[u8]) -> Option<&'static Client> {
 type MagicNumber = (&'static [&'static str], &'static [&'static [u8]]);
 
 /// Parses top-level metadata into the list of files that it references.
-pub type RootReader = fn(&[u8]) -> io::Result<Listing>;
+pub type TopLevelReader = fn(&[u8]) -> io::Result<Listing>;
 
 /// The metadata format of a family. A repository has top-level metadata, which clients trust first, and the package
 /// indexes that it lists. In some families one file serves both purposes.
-pub trait Metadata: Debug + Sync {
+pub trait MetadataFormat: Debug + Sync {
     /// Returns the byte that identifies the family in on-disk indexes. It must never change.
     fn format_tag(&self) -> u8;
 
     /// Returns the directories that this top-level metadata file covers, or `None` if the file is not top-level
     /// metadata.
-    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>>;
+    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>>;
 
     /// Returns whether package paths in an index can be relative to a directory above the repository's.
     fn allows_paths_from_parent(&self) -> bool;
 
     /// Returns the parser for top-level metadata, or `None` if that file is itself the package index.
-    fn root_reader(&self) -> Option<RootReader>;
+    fn top_level_reader(&self) -> Option<TopLevelReader>;
 
     /// Returns where the signature of the top-level metadata file `root` is.
-    fn signature(&self, root: &str) -> SignatureLocation;
+    fn signature_location(&self, root: &str) -> SignatureLocation;
 
     /// For an optional file, returns the name of the top-level metadata that clients can use without it.
-    fn fallback_root(&self, name: &str) -> Option<&'static str>;
+    fn fallback_top_level(&self, name: &str) -> Option<&'static str>;
 
     /// Parses a decompressed package index and calls `each` for every package. Missing details of one package do not
     /// prevent the others from being read.
     ///
     /// # Errors
     /// Fails if the index is malformed or in another format, or if `each` fails.
-    fn read(&self, list: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()>;
+    fn read_packages(
+        &self,
+        package_index: &mut dyn BufRead,
+        each: &mut dyn FnMut(Package) -> io::Result<()>,
+    ) -> io::Result<()>;
 
     /// Compares two versions. The order is total, and versions that differ only in notation are equal.
     fn compare_versions(&self, a: &str, b: &str) -> Ordering;
@@ -204,10 +208,10 @@ pub trait Metadata: Debug + Sync {
     fn satisfies(&self, version: Option<&str>, comparison: Comparison, bound: &str) -> bool;
 
     /// Parses a package's dependencies in the syntax of the family's indexes.
-    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>>;
+    fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>>;
 
     /// Parses the capabilities that a package provides, in the syntax of the family's indexes.
-    fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>>;
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>>;
 
     /// Returns whether `arch` denotes architecture-independent packages.
     fn is_arch_independent(&self, arch: &str) -> bool;
@@ -219,7 +223,7 @@ pub trait Metadata: Debug + Sync {
     fn arch_name(&self, arch: &'static str) -> &'static str;
 
     /// Returns the usual names of top-level metadata. In each row, the first name that exists is used.
-    fn usual_roots(&self) -> &'static [&'static [&'static str]];
+    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]];
 
     /// Returns the usual repository paths on a mirror, where `ARCH` stands for the architecture and `*` for a release.
     /// In each row, the first path that exists is used.
@@ -235,7 +239,7 @@ pub trait Metadata: Debug + Sync {
     fn is_read_by(&self, machine: &str, path: &str) -> bool;
 
     /// Derives the distribution release from the directories in the path of the top-level metadata.
-    fn release(&self, dirs: &[&str]) -> Option<String>;
+    fn release_name(&self, dirs: &[&str]) -> Option<String>;
 
     /// Returns the file name that the package manager uses in its own cache, if that differs from the name in the
     /// repository.

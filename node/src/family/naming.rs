@@ -7,25 +7,25 @@ use crate::content::Url;
 
 /// Returns `NAME:ARCH` for the package at `url`, or `None` if `url` is not a package.
 pub fn package_name(url: &Url) -> Option<String> {
-    let place = UrlPath::of(url);
-    by_file_name(&place.parent, &place.name)
+    let place = UrlPath::from_url(url);
+    package_name_from_file_name(&place.parent, &place.name)
 }
 
 /// Returns `NAME:ARCH` for a path from a package index, or `None` if the path is not a package.
 pub fn package_name_from_path(path: &str) -> Option<String> {
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-    by_file_name(dir.rsplit('/').next().unwrap_or_default(), name)
+    package_name_from_file_name(dir.rsplit('/').next().unwrap_or_default(), name)
 }
 
 /// Returns whether a package's file name includes its version. Files such as `app_amd64.deb`,
 /// `chrome_current_amd64.deb` and `release-latest-9.noarch.rpm` keep the same name when their content changes.
 pub fn has_version(url: &Url) -> bool {
-    let file = UrlPath::of(url).name;
+    let file = UrlPath::from_url(url).name;
     let of_family = Family::ALL.iter().find_map(|family| family.rules().has_version(&file));
     of_family.unwrap_or_else(|| has_digit(&file))
 }
 
-fn by_file_name(dir: &str, file: &str) -> Option<String> {
+fn package_name_from_file_name(dir: &str, file: &str) -> Option<String> {
     let (name, arch) = Family::ALL.iter().find_map(|family| family.rules().distribution()?.package_name(dir, file))?;
     (!name.is_empty() && !arch.is_empty()).then(|| format!("{name}:{arch}"))
 }
@@ -39,7 +39,7 @@ pub(super) fn begins_with_digit(text: &str) -> bool {
 }
 
 /// Removes the last `parts` hyphen-separated components from `text`. Returns `None` if it has too few.
-pub(super) fn without_last(text: &str, parts: usize) -> Option<&str> {
+pub(super) fn strip_last_parts(text: &str, parts: usize) -> Option<&str> {
     (0..parts).try_fold(text, |text, _| Some(text.rsplit_once('-')?.0))
 }
 

@@ -55,13 +55,13 @@ pub struct Relations {
     pub recommends: String,
 }
 
-pub(crate) fn invalid_data(what: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.into())
+pub(crate) fn invalid_data(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
 /// Normalises a path, so that `./a//b` becomes `a/b`. Fails if it is empty or contains `..` or control characters.
 pub(super) fn checked_path(path: &str) -> io::Result<String> {
-    let short = normalise(path);
+    let short = normalise_path(path);
     if short.is_empty() || short.split('/').any(|part| part == "..") || path.bytes().any(|b| b < b' ' || b == 0x7f) {
         return Err(invalid_data(format!("the path {path:?} points outside the repository")));
     }
@@ -70,7 +70,7 @@ pub(super) fn checked_path(path: &str) -> io::Result<String> {
 
 /// Works like `checked_path`, but allows leading `../` components. All of Amazon Linux's packages have such paths.
 pub(super) fn checked_package_path(path: &str) -> io::Result<String> {
-    let short = normalise(path);
+    let short = normalise_path(path);
     let below = short.trim_start_matches(PARENT_DIR);
     let above = &short[..short.len() - below.len()];
     match above.len() <= PARENT_DIRS_MAX * PARENT_DIR.len() {
@@ -80,12 +80,12 @@ pub(super) fn checked_package_path(path: &str) -> io::Result<String> {
 }
 
 /// Removes empty and `.` components from a path.
-pub(crate) fn normalise(path: &str) -> String {
+pub(crate) fn normalise_path(path: &str) -> String {
     let parts = path.split('/').filter(|part| !part.is_empty() && *part != ".");
     parts.collect::<Vec<_>>().join("/")
 }
 
-pub(super) fn checked(value: &str) -> io::Result<&str> {
+pub(super) fn checked_value(value: &str) -> io::Result<&str> {
     match value.len() <= VALUE_MAX {
         true => Ok(value),
         false => Err(invalid_data("a value exceeds the length limit")),
@@ -93,7 +93,7 @@ pub(super) fn checked(value: &str) -> io::Result<&str> {
 }
 
 /// Parses an algorithm name as createrepo spells it. `sha` means SHA-1.
-pub(super) fn algorithm(name: &str) -> Option<Algorithm> {
+pub(super) fn parse_algorithm(name: &str) -> Option<Algorithm> {
     Some(match name {
         "md5" => Algorithm::Md5,
         "sha" | "sha1" => Algorithm::Sha1,

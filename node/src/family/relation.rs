@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use super::Metadata;
+use super::MetadataFormat;
 
 /// The operator in a version constraint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -73,7 +73,11 @@ pub struct Relation<'t> {
 impl Relation<'_> {
     /// Returns whether the names that one package provides satisfy this requirement. Each bound can be satisfied by a
     /// different entry.
-    pub fn is_satisfied<'p>(&self, by: &dyn Metadata, provided: impl Iterator<Item = Provided<'p>> + Clone) -> bool {
+    pub fn is_satisfied<'p>(
+        &self,
+        by: &dyn MetadataFormat,
+        provided: impl Iterator<Item = Provided<'p>> + Clone,
+    ) -> bool {
         let mut named = provided.filter(|provided| provided.name == self.name);
         match &self.bounds[..] {
             [] => named.next().is_some(),
@@ -113,10 +117,10 @@ impl fmt::Display for Dependency<'_> {
 
 /// Parses dependencies in a family's syntax. Bounds on the same name are merged into one relation, which a single
 /// package must satisfy.
-pub fn needs<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Dependency<'t>> {
+pub fn parse_dependencies<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Dependency<'t>> {
     let mut first: BTreeMap<&str, usize> = BTreeMap::new();
     let mut joined: Vec<Dependency<'_>> = Vec::new();
-    for need in of.needs(text) {
+    for need in of.parse_dependencies(text) {
         if let ([relation], false) = (&need.any_of[..], need.is_optional) {
             if let Some(Dependency { any_of, .. }) = first.get(relation.name).and_then(|index| joined.get_mut(*index)) {
                 any_of[0].bounds.extend(&relation.bounds);
@@ -130,11 +134,11 @@ pub fn needs<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Dependency<'t>> {
 }
 
 /// Parses the names that a package provides, in a family's syntax. Only exact (`=`) versions are kept.
-pub fn provided<'t>(of: &dyn Metadata, text: &'t str) -> Vec<Provided<'t>> {
+pub fn parse_provides<'t>(of: &dyn MetadataFormat, text: &'t str) -> Vec<Provided<'t>> {
     let exact = |relation: &Relation<'t>| {
         relation.bounds.iter().find(|(comparison, _)| *comparison == Comparison::Equal).map(|(_, version)| *version)
     };
-    of.provided(text).iter().map(|relation| Provided { name: relation.name, version: exact(relation) }).collect()
+    of.parse_provides(text).iter().map(|relation| Provided { name: relation.name, version: exact(relation) }).collect()
 }
 
 /// Parses `NAME` or `NAME>=VERSION` without spaces. Alpine's `@REPOSITORY` suffixes and `><` checksums are ignored.
@@ -156,14 +160,14 @@ mod tests {
     use super::*;
     use crate::family::Family;
 
-    fn words(family: Family) -> &'static dyn Metadata {
+    fn vocabulary(family: Family) -> &'static dyn MetadataFormat {
         family.metadata().unwrap()
     }
 
     /// Parses dependencies and formats them as text, with a question mark after optional ones.
-    fn shown(of: &dyn Metadata, text: &str) -> Vec<String> {
+    fn format_dependencies(of: &dyn MetadataFormat, text: &str) -> Vec<String> {
         let show = |need: &Dependency<'_>| format!("{need}{}", if need.is_optional { "?" } else { "" });
-        needs(of, text).iter().map(show).collect()
+        parse_dependencies(of, text).iter().map(show).collect()
     }
 
     #[test]
@@ -204,10 +208,10 @@ mod tests {
                 &["so:libc.musl-x86_64.so.1", "a > 1.2-r0 < 2", "c ~ 3", "pc:x >= 1", "d", "e"],
             ),
         ] {
-            assert_eq!(shown(words(family), text), expected, "{text}");
+            assert_eq!(format_dependencies(vocabulary(family), text), expected, "{text}");
         }
         let deep = format!("{}a{}", "(".repeat(100_000), ")".repeat(100_000));
-        assert!(needs(words(Family::Rpm), &deep).is_empty());
+        assert!(parse_dependencies(vocabulary(Family::Rpm), &deep).is_empty());
     }
 
     #[test]
@@ -231,9 +235,9 @@ mod tests {
             (Family::Alpine, "cmd:sh=1.36-r2", "cmd:sh~1.36", true),
             (Family::Alpine, "cmd:sh", "cmd:sh>1", false),
         ] {
-            let of = words(family);
-            let provided = provided(of, provided_text);
-            let relation = &needs(of, need)[0].any_of[0];
+            let of = vocabulary(family);
+            let provided = parse_provides(of, provided_text);
+            let relation = &parse_dependencies(of, need)[0].any_of[0];
             assert_eq!(relation.is_satisfied(of, provided.iter().cloned()), expected, "{provided_text} for {need}");
         }
     }
@@ -242,10 +246,10 @@ mod tests {
         #[test]
         fn arbitrary_text_never_yields_empty_names(text in prop_oneof!["[a-c()<>=~,|! \n0-9:@.]{0,60}", "(\\(|a|b >= 1| or | and | with | if | else |\\)){0,30}", any::<String>()]) {
             for of in Family::ALL.iter().filter_map(|family| family.metadata()) {
-                for need in needs(of, &text) {
+                for need in parse_dependencies(of, &text) {
                     prop_assert!(!need.any_of.is_empty() && need.any_of.iter().all(|relation| !relation.name.is_empty()));
                 }
-                prop_assert!(provided(of, &text).iter().all(|provided| !provided.name.is_empty()));
+                prop_assert!(parse_provides(of, &text).iter().all(|provided| !provided.name.is_empty()));
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, Read};
 
-const BLOCK: usize = 512;
+const BLOCK_BYTES: usize = 512;
 
 /// Maximum length of a GNU long file name, in bytes. `PAX_MAX` is the limit for a pax header.
 const PATH_MAX: usize = 4096;
@@ -13,19 +13,19 @@ const PAX_MAX: u64 = 64 * 1024;
 ///
 /// # Errors
 /// Fails if the input is not a tar archive or is truncated, or if `each` fails.
-pub(crate) fn files(
+pub(crate) fn for_each_file(
     mut input: impl BufRead,
     mut each: impl FnMut(&str, &mut dyn BufRead) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut is_archive = false;
     // Extended headers apply to the next file in the archive.
-    let mut next = Extended::default();
-    while let Some(block) = block(&mut input)? {
+    let mut next = ExtendedHeader::default();
+    while let Some(block) = read_block(&mut input)? {
         if block.iter().all(|b| *b == 0) {
             is_archive = true;
             continue;
         }
-        let header = Header::of(&block)?;
+        let header = Header::parse(&block)?;
         is_archive = true;
         let size = match header.kind {
             b'0' | 0 | b'7' => next.size.unwrap_or(header.size),
@@ -38,31 +38,31 @@ pub(crate) fn files(
                 each(&path, &mut content)?;
             }
             b'x' => next.read_pax(&read_short(&mut content, PAX_MAX)?),
-            b'L' => next.path = Some(text(&read_short(&mut content, PATH_MAX as u64)?)),
+            b'L' => next.path = Some(parse_text_field(&read_short(&mut content, PATH_MAX as u64)?)),
             // Global pax headers and GNU long link targets are not needed.
             b'g' | b'K' => {}
-            _ => next = Extended::default(),
+            _ => next = ExtendedHeader::default(),
         }
         let left = content.limit();
         if io::copy(&mut content, &mut io::sink())? != left {
-            return Err(bad("the archive is truncated"));
+            return Err(invalid_data("the archive is truncated"));
         }
-        let padding = size.next_multiple_of(BLOCK as u64) - size;
+        let padding = size.next_multiple_of(BLOCK_BYTES as u64) - size;
         if io::copy(&mut input.by_ref().take(padding), &mut io::sink())? != padding {
-            return Err(bad("the archive is truncated"));
+            return Err(invalid_data("the archive is truncated"));
         }
     }
-    if is_archive { Ok(()) } else { Err(bad("not a valid tar archive")) }
+    if is_archive { Ok(()) } else { Err(invalid_data("not a valid tar archive")) }
 }
 
 /// Values from pax or GNU extended headers that override the next file's header.
 #[derive(Default)]
-struct Extended {
+struct ExtendedHeader {
     path: Option<String>,
     size: Option<u64>,
 }
 
-impl Extended {
+impl ExtendedHeader {
     /// Parses pax records of the form `LENGTH KEY=VALUE\n`, where `LENGTH` covers the whole record.
     fn read_pax(&mut self, mut records: &[u8]) {
         while let Some(space) = records.iter().position(|b| *b == b' ') {
@@ -74,8 +74,8 @@ impl Extended {
             };
             let value = value[1..].strip_suffix(b"\n").unwrap_or(&value[1..]);
             match key {
-                b"path" => self.path = Some(text(value)),
-                b"size" => self.size = text(value).parse().ok(),
+                b"path" => self.path = Some(parse_text_field(value)),
+                b"size" => self.size = parse_text_field(value).parse().ok(),
                 _ => {}
             }
         }
@@ -89,28 +89,30 @@ struct Header {
 }
 
 impl Header {
-    fn of(block: &[u8; BLOCK]) -> io::Result<Self> {
+    fn parse(block: &[u8; BLOCK_BYTES]) -> io::Result<Self> {
         // The checksum is calculated with the checksum field itself treated as spaces.
         let sum: u64 =
             block.iter().enumerate().map(|(i, b)| if (148..156).contains(&i) { 32 } else { u64::from(*b) }).sum();
-        if number(&block[148..156]) != Some(sum) {
-            return Err(bad("a header in the archive is damaged"));
+        if parse_number_field(&block[148..156]) != Some(sum) {
+            return Err(invalid_data("a header in the archive is damaged"));
         }
-        let name = text(&block[..100]);
-        let prefix = if block[257..].starts_with(b"ustar\0") { text(&block[345..500]) } else { String::new() };
+        let name = parse_text_field(&block[..100]);
+        let prefix =
+            if block[257..].starts_with(b"ustar\0") { parse_text_field(&block[345..500]) } else { String::new() };
         let path = if prefix.is_empty() { name } else { format!("{prefix}/{name}") };
-        let size = number(&block[124..136]).ok_or_else(|| bad("a file in the archive has no valid length"))?;
+        let size = parse_number_field(&block[124..136])
+            .ok_or_else(|| invalid_data("a file in the archive has no valid length"))?;
         Ok(Self { path, size, kind: block[156] })
     }
 }
 
 /// Reads the next block. Returns `None` at the end of the input.
-fn block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK]>> {
-    let mut block = Vec::with_capacity(BLOCK);
-    input.take(BLOCK as u64).read_to_end(&mut block)?;
+fn read_block(input: &mut impl Read) -> io::Result<Option<[u8; BLOCK_BYTES]>> {
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
     match block.len() {
         0 => Ok(None),
-        _ => block.try_into().map(Some).map_err(|_| bad("the archive is truncated")),
+        _ => block.try_into().map(Some).map_err(|_| invalid_data("the archive is truncated")),
     }
 }
 
@@ -119,18 +121,18 @@ fn read_short(content: &mut impl Read, most: u64) -> io::Result<Vec<u8>> {
     content.take(most + 1).read_to_end(&mut bytes)?;
     match bytes.len() as u64 <= most {
         true => Ok(bytes),
-        false => Err(bad("a file name in the archive is too long")),
+        false => Err(invalid_data("a file name in the archive is too long")),
     }
 }
 
 /// Decodes a NUL-terminated string.
-fn text(bytes: &[u8]) -> String {
+fn parse_text_field(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
 /// Parses a numeric field, which is either octal or, for large values, in GNU's big-endian binary format.
-fn number(field: &[u8]) -> Option<u64> {
+fn parse_number_field(field: &[u8]) -> Option<u64> {
     if let [0x80, rest @ ..] = field {
         let (high, low) = rest.split_at(rest.len().checked_sub(8)?);
         return high.iter().all(|b| *b == 0).then(|| low.iter().fold(0, |n, b| n << 8 | u64::from(*b)));
@@ -140,8 +142,8 @@ fn number(field: &[u8]) -> Option<u64> {
     u64::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok()
 }
 
-fn bad(what: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn invalid_data(message: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
@@ -152,7 +154,7 @@ pub(crate) mod tests {
 
     /// Builds one tar entry. `kind` is the type flag in its header.
     pub(crate) fn entry(path: &str, kind: u8, content: &[u8]) -> Vec<u8> {
-        let mut header = vec![0; BLOCK];
+        let mut header = vec![0; BLOCK_BYTES];
         header[..path.len()].copy_from_slice(path.as_bytes());
         header[100..108].copy_from_slice(b"0000644\0");
         header[124..136].copy_from_slice(format!("{:011o}\0", content.len()).as_bytes());
@@ -161,20 +163,20 @@ pub(crate) mod tests {
         header[148..156].fill(b' ');
         let sum: u64 = header.iter().map(|b| u64::from(*b)).sum();
         header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-        let padding = vec![0; content.len().next_multiple_of(BLOCK) - content.len()];
+        let padding = vec![0; content.len().next_multiple_of(BLOCK_BYTES) - content.len()];
         [&header[..], content, &padding].concat()
     }
 
     /// Builds a tar archive from pairs of a path and its content.
     pub(crate) fn archive(files: &[(&str, &str)]) -> Vec<u8> {
         let mut archive: Vec<u8> = files.iter().flat_map(|(path, text)| entry(path, b'0', text.as_bytes())).collect();
-        archive.resize(archive.len() + 2 * BLOCK, 0);
+        archive.resize(archive.len() + 2 * BLOCK_BYTES, 0);
         archive
     }
 
-    fn read(bytes: &[u8]) -> io::Result<Vec<(String, String)>> {
+    fn read_archive(bytes: &[u8]) -> io::Result<Vec<(String, String)>> {
         let mut found = Vec::new();
-        files(bytes, |path, content| {
+        for_each_file(bytes, |path, content| {
             let mut text = String::new();
             content.read_to_string(&mut text)?;
             found.push((path.to_owned(), text));
@@ -201,12 +203,12 @@ pub(crate) mod tests {
             vec![0; 10240],
         ]
         .concat();
-        let found = read(&archive).unwrap();
+        let found = read_archive(&archive).unwrap();
         let paths: Vec<&str> = found.iter().map(|(path, _)| &**path).collect();
         assert_eq!(paths, ["a", &format!("{long}pax"), &format!("{long}gnu"), "c"]);
         assert_eq!((&*found[0].1, found[1].1.len(), &*found[3].1), ("first", 512, "last"));
         let mut unread = 0;
-        files(&archive[..], |_, _| {
+        for_each_file(&archive[..], |_, _| {
             unread += 1;
             Ok(())
         })
@@ -217,23 +219,23 @@ pub(crate) mod tests {
     #[test]
     fn corrupt_archive_is_rejected() {
         let right = archive(&[("a", "text"), ("b", "more")]);
-        assert_eq!(read(&right).unwrap().len(), 2);
+        assert_eq!(read_archive(&right).unwrap().len(), 2);
         for end in [1, 511, 513, 600, 1025, 1500] {
-            assert!(read(&right[..end]).is_err(), "{end}");
+            assert!(read_archive(&right[..end]).is_err(), "{end}");
         }
         for at in [0, 124, 148, 156, 300, 1024] {
             let mut tampered = right.clone();
             tampered[at] ^= 1;
-            assert!(read(&tampered).is_err(), "{at}");
+            assert!(read_archive(&tampered).is_err(), "{at}");
         }
-        assert!(read(b"").is_err() && read(&[b'x'; 2048]).is_err());
-        assert!(read(&entry("x", b'x', &vec![b' '; 100_000])).is_err(), "no end of it");
+        assert!(read_archive(b"").is_err() && read_archive(&[b'x'; 2048]).is_err());
+        assert!(read_archive(&entry("x", b'x', &vec![b' '; 100_000])).is_err(), "no end of it");
         let mut huge = entry("a", b'0', b"");
         huge[124..136].copy_from_slice(&[0x80, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
         huge[148..156].fill(b' ');
         let sum: u64 = huge.iter().map(|b| u64::from(*b)).sum();
         huge[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-        assert!(read(&huge).is_err(), "a length that nothing has");
+        assert!(read_archive(&huge).is_err(), "a length that nothing has");
     }
 
     proptest! {
@@ -243,8 +245,8 @@ pub(crate) mod tests {
             let at = at.min(bytes.len());
             let end = (at + with.len()).min(bytes.len());
             bytes[at..end].copy_from_slice(&with[..end - at]);
-            let _ = read(&bytes);
-            let _ = read(&with);
+            let _ = read_archive(&bytes);
+            let _ = read_archive(&with);
         }
     }
 }

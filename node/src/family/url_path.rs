@@ -18,11 +18,11 @@ pub(super) struct UrlPath<'a> {
 }
 
 impl<'a> UrlPath<'a> {
-    pub(super) fn of(url: &'a Url) -> Self {
+    pub(super) fn from_url(url: &'a Url) -> Self {
         let (dirs, name) = url.path().rsplit_once('/').unwrap_or_default();
-        let mut above = dirs.rsplit('/').map(decoded);
+        let mut above = dirs.rsplit('/').map(percent_decode);
         let (parent, grandparent) = (above.next().unwrap_or_default(), above.next().unwrap_or_default());
-        Self { name: decoded(name), parent, grandparent, dirs, query: url.query().unwrap_or_default() }
+        Self { name: percent_decode(name), parent, grandparent, dirs, query: url.query().unwrap_or_default() }
     }
 
     /// Returns the location of a file called `name` in the same directory.
@@ -55,7 +55,7 @@ impl<'a> UrlPath<'a> {
 
 /// Decodes percent escapes of visible ASCII characters and leaves all others unchanged. `%2F` also stays encoded,
 /// because it is part of its segment and not a separator (RFC 3986 2.2).
-fn decoded(segment: &str) -> Cow<'_, str> {
+fn percent_decode(segment: &str) -> Cow<'_, str> {
     if !segment.contains('%') {
         return segment.into();
     }

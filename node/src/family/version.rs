@@ -12,7 +12,7 @@ pub(super) struct Evr<'v> {
 }
 
 impl<'v> Evr<'v> {
-    pub(super) fn of(text: &'v str) -> Self {
+    pub(super) fn parse(text: &'v str) -> Self {
         let (epoch, rest) = match text.split_once(':') {
             Some((epoch, rest)) if epoch.bytes().all(|b| b.is_ascii_digit()) => (epoch, rest),
             _ => ("", text),
@@ -51,14 +51,14 @@ pub(super) struct Number<'v> {
 }
 
 impl<'v> Number<'v> {
-    pub(super) fn of(digits: &'v [u8]) -> Self {
+    pub(super) fn from_digits(digits: &'v [u8]) -> Self {
         let zeros = digits.iter().take_while(|b| **b == b'0').count();
         Self { length: digits.len() - zeros, digits: &digits[zeros..] }
     }
 }
 
 /// Removes and returns the longest prefix of `text` whose bytes all satisfy `fits`.
-pub(super) fn take<'v>(text: &mut &'v [u8], fits: impl Fn(&u8) -> bool) -> &'v [u8] {
+pub(super) fn take_while<'v>(text: &mut &'v [u8], fits: impl Fn(&u8) -> bool) -> &'v [u8] {
     let (taken, rest) = text.split_at(text.iter().take_while(|b| fits(b)).count());
     *text = rest;
     taken
@@ -73,7 +73,7 @@ pub(super) mod tests {
     use crate::family::relation::Comparison;
 
     /// Asserts that versions within a group are equal and that the groups are in ascending order.
-    pub(in crate::family) fn ascending(order: fn(&str, &str) -> Ordering, groups: &[&[&str]]) {
+    pub(in crate::family) fn assert_ascending(order: fn(&str, &str) -> Ordering, groups: &[&[&str]]) {
         for (i, group) in groups.iter().enumerate() {
             for (j, other) in groups.iter().enumerate() {
                 for (a, b) in group.iter().flat_map(|a| other.iter().map(move |b| (a, b))) {

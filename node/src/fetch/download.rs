@@ -10,10 +10,10 @@ use http::{HeaderMap, Method};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::gaps::SideRequests;
+use super::gaps::ExtraRangeRequests;
 use super::peers::ClusterState;
 use super::reader::is_store_failure;
-use super::{Fetcher, PrefetchThrottle, Reader};
+use super::{DownloadReader, Fetcher, PrefetchThrottle};
 use crate::cluster::site::DownloadLease;
 use crate::cluster::source::PeerSource;
 use crate::content::{KeyHash, Url};
@@ -39,17 +39,17 @@ const TRICKLE_AFTER: Duration = Duration::from_secs(60);
 pub(super) const BUSY_DOWNLOADS: usize = 64;
 
 /// The source of a download: an upstream server, or a peer.
-pub enum Source {
+pub enum DownloadSource {
     Upstream(Box<UpstreamResponse>),
     Peer(Box<PeerSource>),
 }
 
-impl Source {
+impl DownloadSource {
     /// Returns the next bytes, or `None` at a proper end. They are counted in `telemetry`, if it is given.
-    pub(super) async fn chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
+    pub(super) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
         let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
-            Self::Upstream(response) => (response.body.chunk().await?, Telemetry::received_from_upstream),
-            Self::Peer(peer) => (peer.chunk().await?, Telemetry::received_from_peers),
+            Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::received_from_upstream),
+            Self::Peer(peer) => (peer.next_chunk().await?, Telemetry::received_from_peers),
         };
         if let (Some(chunk), Some(telemetry)) = (&chunk, telemetry) {
             count(telemetry, chunk.len() as u64);
@@ -58,9 +58,9 @@ impl Source {
     }
 
     /// Returns whether the end of the body is marked by something other than the connection closing.
-    pub(super) fn has_end(&self) -> bool {
+    pub(super) fn has_known_end(&self) -> bool {
         match self {
-            Self::Upstream(response) => response.body.has_end(),
+            Self::Upstream(response) => response.body.has_known_end(),
             Self::Peer(_) => true,
         }
     }
@@ -86,7 +86,7 @@ impl Source {
 pub struct NewDownload {
     pub plan: ObjectPlan,
     /// Supplies the content, or the remainder if `resumed` is set.
-    pub source: Source,
+    pub source: DownloadSource,
     /// A partial download to resume.
     pub resumed: Option<Arc<PartialObject>>,
     /// The download lease, if one was needed.
@@ -125,7 +125,7 @@ pub(super) type StartFailure = (Fault, Option<Box<UpstreamResponse>>);
 
 impl NewDownload {
     /// Creates the parameters for an unthrottled download that starts from the beginning and is cached.
-    pub fn new(plan: ObjectPlan, source: Source, sources: Vec<Url>, headers: HeaderMap) -> Self {
+    pub fn new(plan: ObjectPlan, source: DownloadSource, sources: Vec<Url>, headers: HeaderMap) -> Self {
         let options = DownloadOptions {
             sources,
             headers,
@@ -142,7 +142,7 @@ impl NewDownload {
 /// A download that is in progress or has just ended.
 pub struct Download {
     pub(super) fetcher: Fetcher,
-    pub(super) growing: Arc<PartialObject>,
+    pub(super) partial: Arc<PartialObject>,
     pub options: DownloadOptions,
     pub started: Timestamp,
     /// Set when the download ends.
@@ -156,15 +156,15 @@ pub struct Download {
     pub(super) trickles: AtomicBool,
     /// Whether any bytes have been requested from another upstream URL than the first.
     pub(super) has_changed_source: AtomicBool,
-    pub(super) side: Mutex<SideRequests>,
+    pub(super) side: Mutex<ExtraRangeRequests>,
     source: Mutex<Arc<str>>,
 }
 
 impl Download {
     /// Creates the file and registers the download. Blocks on disk I/O.
-    pub(super) fn begin(fetcher: &Fetcher, new: NewDownload) -> Result<(Arc<Self>, Source), StartFailure> {
-        let (store, plan, mut source, mut options) = (&fetcher.handles().store, new.plan, new.source, new.options);
-        let is_from_peer = matches!(source, Source::Peer(_));
+    pub(super) fn start(fetcher: &Fetcher, new: NewDownload) -> Result<(Arc<Self>, DownloadSource), StartFailure> {
+        let (store, plan, mut source, mut options) = (&fetcher.services().store, new.plan, new.source, new.options);
+        let is_from_peer = matches!(source, DownloadSource::Peer(_));
         // Do not cache a duplicate of a peer's object if that would evict the site's only copy of another object.
         let is_duplicate = is_from_peer && plan.class == Class::Package;
         options.keep &= !is_duplicate || store.make_space_for_duplicate(&plan.key, plan.total.unwrap_or(0));
@@ -174,63 +174,63 @@ impl Download {
         }
         // If the disk refuses the content, readers can still get it from the peers that have it.
         let for_readers = (is_from_peer && !options.is_copy).then(|| plan.clone());
-        let growing = match (new.resumed.map_or_else(|| store.begin(plan), Ok), for_readers) {
-            (Ok(growing), _) => growing,
+        let partial = match (new.resumed.map_or_else(|| store.begin_object(plan), Ok), for_readers) {
+            (Ok(partial), _) => partial,
             (Err(fault), Some(plan)) if is_store_failure(&fault) => {
                 options.keep = false;
                 store.begin_refused(plan, fault)
             }
             (Err(fault), _) => {
                 let response = match source {
-                    Source::Upstream(response) => Some(response),
-                    Source::Peer(_) => None,
+                    DownloadSource::Upstream(response) => Some(response),
+                    DownloadSource::Peer(_) => None,
                 };
                 return Err((fault, response));
             }
         };
         if !options.keep {
             // Readers use the open file, so it can be unlinked now.
-            growing.discard();
+            partial.discard();
         }
         // The response may have been requested with the longer stall timeout of pass-through bodies.
-        if let Source::Upstream(response) = &mut source {
+        if let DownloadSource::Upstream(response) = &mut source {
             response.body.set_stall_timeout(Timeouts::LIKE_CLIENTS.stall);
         }
-        let is_crowded = fetcher.handles().downloads.in_progress().len() >= BUSY_DOWNLOADS;
-        options.hold_back |= growing.plan().digest.is_some() || is_crowded;
+        let is_crowded = fetcher.services().downloads.in_progress().len() >= BUSY_DOWNLOADS;
+        options.hold_back |= partial.plan().digest.is_some() || is_crowded;
         let cluster = ClusterState::begin(&source, new.lease, new.object, new.peer_key);
-        let download = Self::new(fetcher, growing, options, cluster, &source);
-        fetcher.handles().downloads.in_progress().insert(download.key(), download.clone());
+        let download = Self::new(fetcher, partial, options, cluster, &source);
+        fetcher.services().downloads.in_progress().insert(download.key(), download.clone());
         Ok((download, source))
     }
 
     /// Returns the only reader of content that is not stored and that no other request can join.
-    pub(super) fn relay(fetcher: &Fetcher, new: NewDownload) -> Reader {
+    pub(super) fn relay_without_storing(fetcher: &Fetcher, new: NewDownload) -> DownloadReader {
         // The reader handles this like a disk that refuses the content.
         let not_stored = Fault::new(Cause::TooLarge { limit: 0 });
-        let growing = fetcher.handles().store.begin_refused(new.plan, not_stored.clone());
+        let partial = fetcher.services().store.begin_refused(new.plan, not_stored.clone());
         let download = Self::new(
             fetcher,
-            growing,
+            partial,
             DownloadOptions { keep: false, ..new.options },
             ClusterState::default(),
             &new.source,
         );
         let _ = download.outcome.set(Err(not_stored));
-        Reader::of_response(download, new.source)
+        DownloadReader::from_response(download, new.source)
     }
 
     fn new(
         fetcher: &Fetcher,
-        growing: Arc<PartialObject>,
+        partial: Arc<PartialObject>,
         options: DownloadOptions,
         cluster: ClusterState,
-        source: &Source,
+        source: &DownloadSource,
     ) -> Arc<Self> {
         Arc::new(Self {
             fetcher: fetcher.clone(),
             options,
-            started: fetcher.handles().clock.now(),
+            started: fetcher.services().clock.now(),
             outcome: OnceLock::new(),
             cluster: Mutex::new(cluster),
             updates: Notify::new(),
@@ -240,7 +240,7 @@ impl Download {
             has_changed_source: AtomicBool::new(false),
             side: Mutex::default(),
             source: Mutex::new(source.via().into()),
-            growing,
+            partial,
         })
     }
 
@@ -250,29 +250,29 @@ impl Download {
     }
 
     pub fn key(&self) -> KeyHash {
-        self.growing.plan().key
+        self.partial.plan().key
     }
 
     pub fn plan(&self) -> &ObjectPlan {
-        self.growing.plan()
+        self.partial.plan()
     }
 
     pub fn version(&self) -> Version<'_> {
-        self.growing.version()
+        self.partial.version()
     }
 
     /// Returns the total length in bytes, once it is known.
-    pub fn total(&self) -> Option<u64> {
-        self.entry().map(|entry| entry.size).or_else(|| self.growing.total())
+    pub fn total_len(&self) -> Option<u64> {
+        self.entry().map(|entry| entry.size).or_else(|| self.partial.total())
     }
 
     /// Creates a new reader of the content.
-    pub fn reader(self: &Arc<Self>) -> Reader {
-        Reader::new(self.clone())
+    pub fn reader(self: &Arc<Self>) -> DownloadReader {
+        DownloadReader::new(self.clone())
     }
 
     /// Describes the source that currently supplies the bytes.
-    pub fn source(&self) -> String {
+    pub fn source_name(&self) -> String {
         self.source.lock().to_string()
     }
 
@@ -292,19 +292,19 @@ impl Download {
         let mut headers = self.options.headers.clone();
         headers.extend(query.headers.clone());
         let request = Request::new(Method::GET, url.clone(), headers);
-        let response = self.fetcher.handles().upstreams.fetch_known(request, version.digest.is_some()).await?;
+        let response = self.fetcher.services().upstreams.fetch_known(request, version.digest.is_some()).await?;
         let part = resume::body_position(version, query, url.host(), response.status, &response.headers, same_source)?;
         Ok((response, part))
     }
 
     pub(super) fn status(&self, now: Timestamp) -> status::Download {
-        let (bytes, seconds) = (self.growing.present_bytes(), now.since(self.started).as_secs_f64().max(0.001));
+        let (bytes, seconds) = (self.partial.present_bytes(), now.since(self.started).as_secs_f64().max(0.001));
         status::Download {
             url: self.plan().url.to_string(),
             bytes,
-            total: self.total(),
+            total: self.total_len(),
             readers: self.readers.load(Ordering::Relaxed) as u64,
-            source: self.source(),
+            source: self.source_name(),
             rate: (bytes as f64 / seconds) as u64,
         }
     }
@@ -314,19 +314,19 @@ impl Download {
         if let Some(lease) = &mut self.cluster.lock().download_lease {
             lease.report_progress();
         }
-        let time = self.fetcher.handles().clock.now().since(self.started);
-        let trickles = time >= TRICKLE_AFTER && self.growing.present_bytes() < TRICKLE_RATE * time.as_secs();
+        let time = self.fetcher.services().clock.now().since(self.started);
+        let trickles = time >= TRICKLE_AFTER && self.partial.present_bytes() < TRICKLE_RATE * time.as_secs();
         self.trickles.store(trickles, Ordering::Relaxed);
     }
 
     /// Returns the offset up to which a reader at `offset` may read: the end of the received bytes, excluding any that
     /// are withheld.
     pub(super) fn readable_until(&self, offset: u64) -> u64 {
-        let present = self.growing.present_until(offset);
+        let present = self.partial.present_until(offset);
         if matches!(self.outcome.get(), Some(Ok(_))) || !self.options.hold_back {
             return present;
         }
-        let limit = self.growing.total().unwrap_or(present).saturating_sub(HELD_BACK_BYTES);
+        let limit = self.partial.total().unwrap_or(present).saturating_sub(HELD_BACK_BYTES);
         present.min(limit).max(offset)
     }
 
@@ -337,8 +337,8 @@ impl Download {
     /// Returns whether the download should continue. A package is normally finished even without readers, because it is
     /// likely to be requested again.
     pub(super) fn worth_finishing(&self) -> bool {
-        let present = self.growing.present_bytes();
-        match self.growing.total() {
+        let present = self.partial.present_bytes();
+        match self.partial.total() {
             _ if self.has_readers() => true,
             // New readers wait for a complete download to be committed, so the commit must not wait for a reader.
             _ if self.is_complete() => true,
@@ -350,14 +350,14 @@ impl Download {
 
     /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether it did.
     pub(super) fn restart(&self) -> bool {
-        let shown = self.growing.total().is_none_or(|total| total > HELD_BACK_BYTES)
+        let shown = self.partial.total().is_none_or(|total| total > HELD_BACK_BYTES)
             && self.had_readers.load(Ordering::Relaxed);
-        !shown && self.growing.reset()
+        !shown && self.partial.reset()
     }
 
     /// Returns whether all bytes have been received.
     pub(super) fn is_complete(&self) -> bool {
-        self.growing.total().is_some_and(|total| self.growing.missing(0..total).is_none())
+        self.partial.total().is_some_and(|total| self.partial.first_missing_range(0..total).is_none())
     }
 
     /// Returns the entry of the stored object, when there is one.
@@ -379,19 +379,19 @@ impl Download {
     }
 
     /// Waits until the download has succeeded or failed.
-    pub async fn completed(&self) {
+    pub async fn wait_for_completion(&self) {
         self.wait_until(|| self.outcome.get().map(drop)).await;
     }
 
     /// Waits until the download has ended, and returns the cached entry if there is one.
-    pub async fn stored(&self) -> Option<Arc<Entry>> {
-        self.completed().await;
+    pub async fn wait_until_stored(&self) -> Option<Arc<Entry>> {
+        self.wait_for_completion().await;
         self.entry()
     }
 
     /// Unregisters the download and reports `outcome` to its readers. After a failure, the partial file is either kept
     /// for resuming or discarded.
-    pub(super) async fn end(self: &Arc<Self>, outcome: Result<Arc<Entry>, Fault>) {
+    pub(super) async fn finish(self: &Arc<Self>, outcome: Result<Arc<Entry>, Fault>) {
         if let Err(fault) = &outcome {
             // Resuming cannot fix these errors. In particular, bytes that the disk cannot read now will be unreadable
             // next time too.
@@ -400,11 +400,11 @@ impl Download {
                 Cause::Changed { .. } | Cause::WrongDigest { .. } | Cause::TooLarge { .. } | Cause::Disk { .. }
             );
             // An interrupted body of unknown length cannot be resumed, because the missing range is unknown.
-            let worthless = worthless || self.growing.total().is_none();
-            let growing = self.growing.clone();
-            let _ = tasks::blocking("end a download", move || {
-                if worthless || growing.suspend().is_err() {
-                    growing.discard();
+            let worthless = worthless || self.partial.total().is_none();
+            let partial = self.partial.clone();
+            let _ = tasks::run_blocking("end a download", move || {
+                if worthless || partial.suspend().is_err() {
+                    partial.discard();
                 }
             })
             .await;
@@ -412,7 +412,7 @@ impl Download {
         if let Some(on_complete) = self.options.on_complete.as_ref().filter(|_| self.options.keep) {
             on_complete(outcome.as_ref());
         }
-        let mut in_progress = self.fetcher.handles().downloads.in_progress();
+        let mut in_progress = self.fetcher.services().downloads.in_progress();
         // A newer download may have the key by now.
         if in_progress.get(&self.key()).is_some_and(|other| Arc::ptr_eq(other, self)) {
             in_progress.remove(&self.key());

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::pending::PendingFetch;
-use super::{Download, Fetcher, Reader};
+use super::{Download, DownloadReader, Fetcher};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
@@ -20,15 +20,15 @@ const UNKNOWN_LENGTH_MAX: u64 = 8 * 1024 * 1024;
 
 /// The node's pending fetches and running downloads, by key. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Downloads(pub(super) Arc<Table>);
+pub struct Downloads(pub(super) Arc<DownloadTable>);
 
 #[derive(Default)]
-pub(super) struct Table {
+pub(super) struct DownloadTable {
     /// Fetches that are still waiting for a response.
     pub(super) pending: Mutex<BTreeMap<KeyHash, PendingFetch>>,
     in_progress: Mutex<BTreeMap<KeyHash, Arc<Download>>>,
-    /// Downloads that are about to start. The sender is dropped when a download starts, and the next call of `announce`
-    /// removes the entry.
+    /// Downloads that are about to start. The sender is dropped when a download starts, and the next call of
+    /// `announce_pending` removes the entry.
     announcements: Mutex<BTreeMap<KeyHash, watch::Receiver<()>>>,
     /// Set when the node shuts down, to cancel all transfers.
     stopping: watch::Sender<bool>,
@@ -44,7 +44,7 @@ impl Downloads {
         // Do not join a long body of unknown length, which may never end, or a trickling download, which a new
         // connection may overtake.
         let endless = |download: &Download| {
-            download.growing.total().is_none() && download.growing.present_until(0) > UNKNOWN_LENGTH_MAX
+            download.partial.total().is_none() && download.partial.present_until(0) > UNKNOWN_LENGTH_MAX
         };
         let is_worth_it = |download: &&Arc<Download>| !endless(download) && !download.trickles.load(Ordering::Relaxed);
         self.in_progress().get(key).filter(is_worth_it).cloned()
@@ -56,12 +56,12 @@ impl Downloads {
         if !download.is_complete() {
             return Some(download);
         }
-        download.completed().await;
+        download.wait_for_completion().await;
         None
     }
 
     /// Returns whether a download of `key` is running, even one that cannot be joined.
-    pub fn has(&self, key: &KeyHash) -> bool {
+    pub fn is_downloading(&self, key: &KeyHash) -> bool {
         self.in_progress().contains_key(key)
     }
 
@@ -69,7 +69,7 @@ impl Downloads {
     pub fn detach(&self, key: &KeyHash) {
         let download = self.in_progress().remove(key);
         if let Some(download) = download {
-            download.growing.discard();
+            download.partial.discard();
         }
     }
 
@@ -91,17 +91,17 @@ impl Downloads {
     }
 
     /// Waits until all downloads that are in progress now have been stored, or have failed.
-    pub async fn all_completed(&self) {
+    pub async fn wait_for_all(&self) {
         let downloads: Vec<_> = self.in_progress().values().cloned().collect();
         for download in &downloads {
-            download.completed().await;
+            download.wait_for_completion().await;
         }
     }
 
     /// Stops all downloads, keeping the received bytes so that they can be resumed later.
     pub async fn suspend_all(&self) {
         self.0.stopping.send_replace(true);
-        self.all_completed().await;
+        self.wait_for_all().await;
     }
 
     /// Runs `work`, or returns `None` if the node shuts down first. A download that has all its bytes is still
@@ -124,7 +124,7 @@ impl Downloads {
 
     /// Announces that this node is about to download `key` or follow another node's download. Peer requests for the key
     /// wait until the returned sender is dropped.
-    pub(crate) fn announce(&self, key: KeyHash) -> watch::Sender<()> {
+    pub(crate) fn announce_pending(&self, key: KeyHash) -> watch::Sender<()> {
         let (announcement, end) = watch::channel(());
         let mut announcements = self.0.announcements.lock();
         announcements.retain(|_, end| end.has_changed().is_ok());
@@ -137,31 +137,32 @@ impl Downloads {
 pub enum LocalContent {
     Nothing,
     Stored(Arc<Entry>, Arc<Blob>),
-    Growing(Box<Reader>),
+    Partial(Box<DownloadReader>),
 }
 
 impl Fetcher {
-    /// Returns this node's content for `key` to serve a peer, without contacting any other source. If `known` is set,
-    /// only that object is acceptable. A running download takes precedence, because it is newer than the cached object.
+    /// Returns this node's content for `key` to serve a peer, without contacting any other source. If `known_object` is
+    /// set, only that object is acceptable. A running download takes precedence, because it is newer than the cached
+    /// object.
     ///
     /// # Errors
     /// Fails if the cached object cannot be read.
-    pub async fn local_content(&self, key: &KeyHash, known: Option<ObjectId>) -> Result<LocalContent, Fault> {
-        let announcement = self.handles().downloads.0.announcements.lock().get(key).cloned();
+    pub async fn local_content(&self, key: &KeyHash, known_object: Option<ObjectId>) -> Result<LocalContent, Fault> {
+        let announcement = self.services().downloads.0.announcements.lock().get(key).cloned();
         if let Some(mut end) = announcement {
             // The sender never sends, so this returns when it is dropped.
             let _ = end.changed().await;
         }
-        if let Some(download) = self.handles().downloads.join_in_progress(key).await
-            && (known.is_none() || known == download.expected())
+        if let Some(download) = self.services().downloads.join_in_progress(key).await
+            && (known_object.is_none() || known_object == download.expected_object())
         {
-            return Ok(LocalContent::Growing(Box::new(download.reader())));
+            return Ok(LocalContent::Partial(Box::new(download.reader())));
         }
-        let Some(entry) = self.handles().store.lookup(*key).await? else { return Ok(LocalContent::Nothing) };
-        if known.is_some_and(|known| known != entry.object) {
+        let Some(entry) = self.services().store.lookup(*key).await? else { return Ok(LocalContent::Nothing) };
+        if known_object.is_some_and(|known_object| known_object != entry.object) {
             return Ok(LocalContent::Nothing);
         }
-        let blob = self.handles().store.open_blob(&entry).await?;
+        let blob = self.services().store.open_blob(&entry).await?;
         Ok(LocalContent::Stored(entry, blob))
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
 use super::peers::FIRST_BYTE_TIMEOUT;
-use super::{Download, Source};
+use super::{Download, DownloadSource};
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::rules::resume;
@@ -22,18 +22,18 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 const UNREAD_TIMEOUT_UNKNOWN_LENGTH: Duration = Duration::from_secs(1);
 
 /// A reader that is this many bytes ahead of the download gets a side request for its range.
-const FAR_AHEAD: u64 = 1024 * 1024;
+const FAR_AHEAD_BYTES: u64 = 1024 * 1024;
 
 /// Maximum number of concurrent side requests per download.
-const SIDE_REQUESTS_MAX: usize = 4;
+const EXTRA_RANGE_REQUESTS_MAX: usize = 4;
 
 /// Maximum number of ranges that are queued for a side request.
-const WANTED_MAX: usize = 256;
+const QUEUED_RANGES_MAX: usize = 256;
 
 /// The state of the range requests that run in parallel with the main transfer.
 #[derive(Default)]
-pub(super) struct SideRequests {
-    wanted: VecDeque<Range<u64>>,
+pub(super) struct ExtraRangeRequests {
+    queued: VecDeque<Range<u64>>,
     /// Whether the remainder has been queued because the source stalled.
     paused: bool,
     pub(super) in_progress: Vec<Range<u64>>,
@@ -50,7 +50,7 @@ impl Download {
     }
 
     /// Returns the first part of `gap` that no side request is fetching.
-    pub(super) fn free_part(&self, gap: Range<u64>) -> Option<Range<u64>> {
+    pub(super) fn unassigned_part(&self, gap: Range<u64>) -> Option<Range<u64>> {
         let side = self.side.lock();
         let mut start = gap.start;
         while let Some(busy) = side.in_progress.iter().find(|r| r.contains(&start)) {
@@ -61,11 +61,11 @@ impl Download {
     }
 
     /// Returns all missing ranges that no side request is fetching. The result is empty if the length is unknown.
-    pub(super) fn free_gaps(&self) -> Vec<Range<u64>> {
+    pub(super) fn unassigned_gaps(&self) -> Vec<Range<u64>> {
         let (mut gaps, mut at) = (Vec::new(), 0);
-        let total = self.growing.total().unwrap_or(0);
-        while let Some(gap) = self.growing.missing(at..total) {
-            match self.free_part(gap.clone()) {
+        let total = self.partial.total().unwrap_or(0);
+        while let Some(gap) = self.partial.first_missing_range(at..total) {
+            match self.unassigned_part(gap.clone()) {
                 Some(free) => {
                     at = free.end;
                     gaps.push(free);
@@ -78,8 +78,8 @@ impl Download {
 
     /// Returns how many bytes can be written at offset `at` before reaching bytes that are already present.
     pub(super) fn writable_at(&self, at: u64) -> u64 {
-        let Some(total) = self.growing.total() else { return u64::MAX };
-        match self.growing.missing(at..total) {
+        let Some(total) = self.partial.total() else { return u64::MAX };
+        match self.partial.first_missing_range(at..total) {
             Some(gap) if gap.start == at => gap.end - at,
             _ => 0,
         }
@@ -95,7 +95,7 @@ impl Download {
         let somebody = self.wait_until(|| self.worth_finishing().then_some(()));
         // A body of unknown length may never end, so abandon it soon after its last reader leaves. The short delay
         // covers a request that has joined but has not started to read.
-        let endless = self.growing.total().is_none() && self.had_readers.load(Ordering::Relaxed);
+        let endless = self.partial.total().is_none() && self.had_readers.load(Ordering::Relaxed);
         let timeout = if endless { UNREAD_TIMEOUT_UNKNOWN_LENGTH } else { UNREAD_TIMEOUT };
         tokio::time::timeout(timeout, somebody)
             .await
@@ -104,55 +104,58 @@ impl Download {
 
     /// Queues a side request for a range that a reader is waiting for, if it is far ahead of the main transfer.
     pub(super) fn request_range_if_far(&self, range: Range<u64>) {
-        let front = self.growing.present_until(0);
-        let Some(total) = self.growing.total() else { return };
-        if range.start < front.saturating_add(FAR_AHEAD) || range.start >= total {
+        let front = self.partial.present_until(0);
+        let Some(total) = self.partial.total() else { return };
+        if range.start < front.saturating_add(FAR_AHEAD_BYTES) || range.start >= total {
             return;
         }
         let mut side = self.side.lock();
-        let is_known = side.in_progress.iter().chain(&side.wanted).any(|known| known.contains(&range.start));
+        let is_known = side.in_progress.iter().chain(&side.queued).any(|known| known.contains(&range.start));
         // If the queue is full, the reader waits until the main transfer reaches its range.
-        if !side.impossible && !is_known && side.wanted.len() < WANTED_MAX {
-            side.wanted.push_back(range.start..range.end.min(total));
+        if !side.impossible && !is_known && side.queued.len() < QUEUED_RANGES_MAX {
+            side.queued.push_back(range.start..range.end.min(total));
             side.call.notify_one();
         }
     }
 
     /// Queues a side request for the remainder, if possible, because the source has stalled at offset `at`.
     pub(super) fn request_rest(&self, at: u64) {
-        let Some(total) = self.growing.total() else { return };
+        let Some(total) = self.partial.total() else { return };
         let mut side = self.side.lock();
         if !side.impossible {
             side.paused = true;
-            side.wanted.push_back(at..total);
+            side.queued.push_back(at..total);
             side.call.notify_one();
         }
     }
 }
 
 /// Runs the queued side requests for as long as the download is in progress.
-pub(super) async fn side_requests(download: Arc<Download>) {
-    let permits = Arc::new(Semaphore::new(SIDE_REQUESTS_MAX));
+pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
+    let permits = Arc::new(Semaphore::new(EXTRA_RANGE_REQUESTS_MAX));
     let call = download.side.lock().call.clone();
     loop {
-        let wanted = download.side.lock().wanted.pop_front();
+        let wanted = download.side.lock().queued.pop_front();
         let Some(wanted) = wanted else {
             call.notified().await;
             continue;
         };
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
-        let Some(gap) = download.growing.missing(wanted).and_then(|gap| download.free_part(gap)) else { continue };
+        let Some(gap) = download.partial.first_missing_range(wanted).and_then(|gap| download.unassigned_part(gap))
+        else {
+            continue;
+        };
         download.side.lock().in_progress.push(gap.clone());
         let download = download.clone();
         tasks::spawn("side request", async move {
             let fetched = {
                 let (download, gap) = (download.clone(), gap.clone());
-                tasks::on_own_thread("side request", async move {
+                tasks::run_on_own_thread("side request", async move {
                     download
                         .fetcher
-                        .handles()
+                        .services()
                         .downloads
-                        .unless_stopping(&download, fetch_side_range(&download, gap))
+                        .unless_stopping(&download, fetch_extra_range(&download, gap))
                         .await
                 })
                 .await
@@ -167,11 +170,11 @@ pub(super) async fn side_requests(download: Arc<Download>) {
     }
 }
 
-async fn fetch_side_range(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
+async fn fetch_extra_range(download: &Download, gap: Range<u64>) -> Result<(), Fault> {
     if let Some(peer) = download.peer() {
         let opened = download.open_at_peer(peer, &gap, FIRST_BYTE_TIMEOUT).await;
         let (peer, _) = opened.ok_or_else(|| Fault::internal("the peer did not serve the requested range"))?;
-        return write_side_range(download, Source::Peer(Box::new(peer)), gap).await;
+        return write_extra_range(download, DownloadSource::Peer(Box::new(peer)), gap).await;
     }
     let version = download.version();
     if resume::strong_validator(version.headers).is_none() && version.digest.is_none() {
@@ -187,17 +190,17 @@ async fn fetch_side_range(download: &Download, gap: Range<u64>) -> Result<(), Fa
     if part.at != gap.start {
         return Err(Fault::internal("the source does not support range requests"));
     }
-    write_side_range(download, Source::Upstream(Box::new(response)), gap).await
+    write_extra_range(download, DownloadSource::Upstream(Box::new(response)), gap).await
 }
 
-async fn write_side_range(download: &Download, mut source: Source, gap: Range<u64>) -> Result<(), Fault> {
+async fn write_extra_range(download: &Download, mut source: DownloadSource, gap: Range<u64>) -> Result<(), Fault> {
     let mut at = gap.start;
-    while let Some(chunk) = source.chunk(Some(&download.fetcher.handles().telemetry)).await? {
+    while let Some(chunk) = source.next_chunk(Some(&download.fetcher.services().telemetry)).await? {
         let fits = chunk.len().min(usize::try_from(gap.end - at).unwrap_or(usize::MAX));
-        let is_new = download.growing.write_at(at, &chunk[..fits])?;
+        let is_new = download.partial.write_at(at, &chunk[..fits])?;
         at += fits as u64;
         download.updates.notify_waiters();
-        if !is_new || download.growing.missing(at..gap.end).is_none() {
+        if !is_new || download.partial.first_missing_range(at..gap.end).is_none() {
             // The range is complete, or the main transfer has overtaken this request.
             break;
         }

@@ -19,7 +19,7 @@ const BACKGROUND_HASH_MIN: u64 = 1024 * 1024;
 /// Verifying an expected digest takes several times longer, so for large content a background thread does the hashing
 /// and only the commit waits for it. That thread also records the download's progress, which blocks on the disk.
 pub(super) struct Hasher {
-    growing: Arc<PartialObject>,
+    partial: Arc<PartialObject>,
     background: OnceLock<BackgroundHasher>,
 }
 
@@ -28,19 +28,19 @@ type BackgroundHasher = (mpsc::SyncSender<()>, tokio::task::JoinHandle<Result<()
 
 impl Hasher {
     pub(super) fn new(download: &Download) -> Self {
-        Self { growing: download.growing.clone(), background: OnceLock::new() }
+        Self { partial: download.partial.clone(), background: OnceLock::new() }
     }
 
     /// Hashes `parts`, which have just been written at `offset`, or wakes the background thread to do so.
-    pub(super) fn written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
-        let has_digest = self.growing.plan().digest.is_some();
-        let is_large = self.growing.total().is_none_or(|total| total > BACKGROUND_HASH_MIN);
+    pub(super) fn hash_written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
+        let has_digest = self.partial.plan().digest.is_some();
+        let is_large = self.partial.total().is_none_or(|total| total > BACKGROUND_HASH_MIN);
         if !has_digest || !is_large {
-            self.growing.hash_written(offset, parts)?;
+            self.partial.hash_written(offset, parts)?;
         }
         // A client is waiting for the first chunk, so defer starting the thread until the second.
-        if is_large && offset > 0 && (has_digest || self.growing.is_record_due()) {
-            let (wake, _) = self.background.get_or_init(|| spawn_hasher(self.growing.clone()));
+        if is_large && offset > 0 && (has_digest || self.partial.is_journal_due()) {
+            let (wake, _) = self.background.get_or_init(|| spawn_hasher(self.partial.clone()));
             // If the channel is full, a wake-up is already pending.
             let _ = wake.try_send(());
         }
@@ -52,18 +52,18 @@ impl Hasher {
             drop(wake);
             thread.await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))?;
         }
-        self.growing.hash_available()
+        self.partial.hash_available()
     }
 }
 
 /// Starts the background thread that hashes the written bytes and records progress.
-fn spawn_hasher(growing: Arc<PartialObject>) -> BackgroundHasher {
+fn spawn_hasher(partial: Arc<PartialObject>) -> BackgroundHasher {
     let (wake, woken) = mpsc::sync_channel(1);
-    let thread = tasks::blocking("hash", move || {
+    let thread = tasks::run_blocking("hash", move || {
         while woken.recv().is_ok() {
-            growing.hash_available()?;
-            if growing.is_record_due() {
-                growing.record()?;
+            partial.hash_available()?;
+            if partial.is_journal_due() {
+                partial.update_journal()?;
             }
         }
         Ok(())

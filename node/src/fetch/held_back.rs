@@ -17,24 +17,24 @@ pub(crate) enum HoldBackReason {
     /// The version is older than the cached one, because a mirror lags or upstream has rolled back.
     Older,
     /// A package index that the version lists is missing upstream or is uncacheable.
-    Lacking,
+    MissingFiles,
     /// The download of a package index that the version lists did not complete.
     Unfinished,
     /// A listed file other than a package index is unavailable. Most clients do not need such files.
     Optional,
     /// A web page was sent instead of the file, perhaps by a captive portal.
-    Page,
+    WebPage,
     /// A web page was sent over HTTPS, so it must have come from upstream itself.
-    OwnPage,
+    OwnServerWebPage,
 }
 
 impl HoldBackReason {
     /// Returns the longest time for which a version is held back for this reason.
-    pub(crate) fn limit(self) -> Duration {
+    pub(crate) fn time_limit(self) -> Duration {
         match self {
-            Self::Older | Self::Page => Duration::from_secs(5 * 60),
+            Self::Older | Self::WebPage => Duration::from_secs(5 * 60),
             // A mirror that is synchronising usually has the remaining files shortly.
-            Self::Lacking | Self::OwnPage => Duration::from_secs(20),
+            Self::MissingFiles | Self::OwnServerWebPage => Duration::from_secs(20),
             Self::Unfinished => Duration::from_secs(30),
             Self::Optional => Duration::from_secs(8),
         }
@@ -62,7 +62,7 @@ impl HeldBackVersions {
         if since.is_none() {
             self.0.insert((key, hold_back_reason), now);
         }
-        now.since(since.unwrap_or(now)) < hold_back_reason.limit()
+        now.since(since.unwrap_or(now)) < hold_back_reason.time_limit()
     }
 
     pub(crate) fn clear(&self, key: KeyHash, hold_back_reason: HoldBackReason) {
@@ -78,10 +78,10 @@ mod tests {
     fn hold_back_ends_at_limit_and_restarts_after_revalidation() {
         let key = KeyHash::of(b"a");
         for hold_back_reason in
-            [HoldBackReason::Older, HoldBackReason::Lacking, HoldBackReason::Unfinished, HoldBackReason::Optional]
+            [HoldBackReason::Older, HoldBackReason::MissingFiles, HoldBackReason::Unfinished, HoldBackReason::Optional]
         {
             let held = HeldBackVersions::new();
-            let limit = u64::try_from(hold_back_reason.limit().as_millis()).unwrap();
+            let limit = u64::try_from(hold_back_reason.time_limit().as_millis()).unwrap();
             let goes_on = |confirmed_at, now| {
                 held.should_hold_back(key, hold_back_reason, Timestamp(confirmed_at), Timestamp(now))
             };

@@ -10,14 +10,14 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_LENGTH, ETAG,
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::response::MirrorResults;
-use super::{Caching, FetchOutcome, FetchRequest, Fetcher, SmallResponse};
+use super::{CachingPolicy, FetchOutcome, FetchRequest, Fetcher, SmallResponse};
 use crate::content::Url;
 use crate::family::Class;
 use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 use crate::os::tasks;
 use crate::rules::hops::Hops;
-use crate::rules::version::{Comparison, Version, conditions, has_validators, validates};
+use crate::rules::version::{Version, VersionOrder, conditional_headers, has_validators, validates_stored};
 use crate::rules::{ExchangeTimes, packages, resume};
 use crate::store::{Entry, PartialObject, Store};
 use crate::upstream::{Request, UpstreamResponse, Upstreams};
@@ -38,11 +38,11 @@ const HEAD_START: Duration = Duration::from_secs(3);
 pub(super) struct MirrorResponse {
     pub(super) response: UpstreamResponse,
     /// The partial download that this response continues, if any.
-    pub(super) partial: Partial,
+    pub(super) partial: ResumablePartial,
     pub(super) exchange: ExchangeTimes,
 }
 
-type Partial = Option<Arc<PartialObject>>;
+type ResumablePartial = Option<Arc<PartialObject>>;
 
 impl Fetcher {
     /// Tries the mirrors until one gives a usable response. `results` holds the download lease and collects the
@@ -59,14 +59,14 @@ impl Fetcher {
                 && fetch.expected.class == Class::Package
                 && !fetch.expected.may_change()
                 && !has_validators(&entry.head.headers)
-                && let Some((_, length)) = self.head(fetch).await
+                && let Some((_, length)) = self.head_from_mirrors(fetch).await
                 && length == entry.size
             {
-                self.handles().store.mark_revalidated(entry, None);
+                self.services().store.mark_revalidated(entry, None);
                 return FetchOutcome::Revalidated;
             }
-            let partial = resumable_partial(&self.handles().store, fetch).await;
-            let sources = ordered_sources(&self.handles().upstreams, &fetch.sources);
+            let partial = resumable_partial(&self.services().store, fetch).await;
+            let sources = ordered_sources(&self.services().upstreams, &fetch.sources);
             results.sources_tried = sources.len();
             let ask = |source: Url| {
                 let partial = partial.clone();
@@ -80,10 +80,10 @@ impl Fetcher {
                             return fetched;
                         }
                     }
-                    Err(fault) => results.failed(fault),
+                    Err(fault) => results.record_failure(fault),
                 }
             }
-            self.conclude(fetch, results).await
+            self.outcome_from_results(fetch, results).await
         }
         .boxed()
     }
@@ -91,16 +91,16 @@ impl Fetcher {
     /// Returns whether the first source has the same package as `entry`, which came from another mirror. The comparison
     /// works because mirrors preserve modification times.
     pub(crate) async fn mirror_has_same_file(&self, fetch: &FetchRequest, entry: &Entry) -> bool {
-        let Some((response, length)) = self.head(fetch).await else { return false };
+        let Some((response, length)) = self.head_from_mirrors(fetch).await else { return false };
         let theirs = Version { headers: &response.headers, total: Some(length), digest: None };
-        entry.version().compare(theirs, false) == Comparison::Same
+        entry.version().compare(theirs, false) == VersionOrder::Same
     }
 
     /// Sends a HEAD request to the first source. Returns the response and the file's length if it succeeds.
-    async fn head(&self, fetch: &FetchRequest) -> Option<(UpstreamResponse, u64)> {
+    async fn head_from_mirrors(&self, fetch: &FetchRequest) -> Option<(UpstreamResponse, u64)> {
         let request =
-            Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_headers(&self.handles().hops));
-        let response = self.handles().upstreams.fetch(request).await.ok()?;
+            Request::new(Method::HEAD, fetch.sources.first()?.clone(), fetch.request_headers(&self.services().hops));
+        let response = self.services().upstreams.fetch(request).await.ok()?;
         let length = response.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()?;
         (response.status == StatusCode::OK && !packages::is_web_page(&response.headers)).then_some((response, length))
     }
@@ -111,46 +111,46 @@ impl Fetcher {
         &self,
         fetch: &FetchRequest,
         source: &Url,
-        partial: Partial,
+        partial: ResumablePartial,
     ) -> Result<MirrorResponse, Fault> {
         // If a cached version can be served, do not wait for a host that is known to be down.
         if fetch.cached.is_some()
-            && let Some(fault) = self.handles().upstreams.down(source)
+            && let Some(fault) = self.services().upstreams.outage_fault(source)
         {
             return Err(fault);
         }
         let send = |more: HeaderMap| {
-            let mut headers = fetch.request_headers(&self.handles().hops);
+            let mut headers = fetch.request_headers(&self.services().hops);
             headers.extend(more);
             let mut request = Request::new(Method::GET, source.clone(), headers);
             match fetch.caching {
-                Caching::Repository { .. } => {
-                    self.handles().upstreams.fetch_known(request, fetch.expected.digest().is_some()).boxed()
+                CachingPolicy::Repository { .. } => {
+                    self.services().upstreams.fetch_known(request, fetch.expected.digest().is_some()).boxed()
                 }
-                Caching::Rfc9111(_) => {
+                CachingPolicy::Rfc9111(_) => {
                     // The response may turn out to be uncacheable, and is then passed through.
                     request.timeouts.stall = PASS_THROUGH_STALL_TIMEOUT;
-                    self.handles().upstreams.send(request).boxed()
+                    self.services().upstreams.send(request).boxed()
                 }
             }
         };
-        let requested_at = self.handles().clock.now();
+        let requested_at = self.services().clock.now();
         let received = |partial, response| {
-            let exchange = ExchangeTimes { requested_at, responded_at: self.handles().clock.now() };
+            let exchange = ExchangeTimes { requested_at, responded_at: self.services().clock.now() };
             MirrorResponse { response, partial, exchange }
         };
-        if let Some(growing) = partial {
-            let rest = resume::range_request(growing.version(), growing.present_until(0), None, true);
+        if let Some(partial_object) = partial {
+            let rest = resume::range_request(partial_object.version(), partial_object.present_until(0), None, true);
             let sent = send(rest.headers).await;
-            if applies_to_whole_file(&growing, &sent) {
+            if applies_to_whole_file(&partial_object, &sent) {
                 let is_rest = |response: &UpstreamResponse| response.status == StatusCode::PARTIAL_CONTENT;
-                return sent.map(|response| received(is_rest(&response).then_some(growing), response));
+                return sent.map(|response| received(is_rest(&response).then_some(partial_object), response));
             }
-            drop_partial(growing).await;
+            drop_partial(partial_object).await;
         }
-        let stored = fetch.candidate().filter(|entry| fetch.can_be_revalidated(entry));
-        let response = send(stored.map(|entry| conditions(&entry.head.headers)).unwrap_or_default()).await?;
-        let is_about_stored = stored.is_some_and(|entry| validates(&entry.head.headers, &response.headers));
+        let stored = fetch.revalidation_candidate().filter(|entry| fetch.can_be_revalidated(entry));
+        let response = send(stored.map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default()).await?;
+        let is_about_stored = stored.is_some_and(|entry| validates_stored(&entry.head.headers, &response.headers));
         if response.status != StatusCode::NOT_MODIFIED || is_about_stored {
             return Ok(received(None, response));
         }
@@ -177,15 +177,15 @@ impl Fetcher {
         fetch: &FetchRequest,
         method: &Method,
     ) -> Result<(UpstreamResponse, Url), Fault> {
-        let headers = fetch.request_headers(&self.handles().hops);
+        let headers = fetch.request_headers(&self.services().hops);
         let mut last = Fault::internal("no source is available for this file");
         let ask = |url: Url| {
             let request = Request::new(method.clone(), url.clone(), headers.clone());
-            async move { (self.handles().upstreams.fetch(request).await, url) }.boxed()
+            async move { (self.services().upstreams.fetch(request).await, url) }.boxed()
         };
         let mut responses = HedgedAttempts::new(
             HEAD_START,
-            ordered_sources(&self.handles().upstreams, &fetch.sources).into_iter().map(ask),
+            ordered_sources(&self.services().upstreams, &fetch.sources).into_iter().map(ask),
         );
         while let Some((response, url)) = responses.next().await {
             match response {
@@ -205,9 +205,11 @@ impl FetchRequest {
     /// except the record of the sites that the request has passed through.
     pub(crate) fn request_headers(&self, hops: &Hops) -> HeaderMap {
         let (mut headers, cache_control) = match self.caching {
-            Caching::Repository { .. } if self.force_revalidate => (node_request_headers(), Some("no-cache")),
-            Caching::Repository { .. } => (node_request_headers(), self.expected.may_change().then_some("max-age=0")),
-            Caching::Rfc9111(_) => (HeaderMap::new(), None),
+            CachingPolicy::Repository { .. } if self.force_revalidate => (node_request_headers(), Some("no-cache")),
+            CachingPolicy::Repository { .. } => {
+                (node_request_headers(), self.expected.may_change().then_some("max-age=0"))
+            }
+            CachingPolicy::Rfc9111(_) => (HeaderMap::new(), None),
         };
         headers.extend(self.headers.clone());
         hops.add_to(&mut headers);
@@ -219,26 +221,26 @@ impl FetchRequest {
 }
 
 /// Returns an earlier partial download of this content, if a validator or digest makes it safe to resume.
-pub(super) async fn resumable_partial(store: &Store, fetch: &FetchRequest) -> Partial {
+pub(super) async fn resumable_partial(store: &Store, fetch: &FetchRequest) -> ResumablePartial {
     let (key, digest) = (fetch.key, fetch.expected.digest());
     if fetch.cached.is_some() || !store.has_partial(&key) {
         return None;
     }
     let store = store.clone();
-    let growing = tasks::blocking("take up a download", move || store.resume_partial(key)).await.ok()??;
-    let headers = growing.version().headers;
+    let partial = tasks::run_blocking("take up a download", move || store.resume_partial(key)).await.ok()??;
+    let headers = partial.version().headers;
     let is_nameable = match fetch.caching {
-        Caching::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
-        Caching::Repository { .. } => digest.is_some() || resume::strong_validator(headers).is_some(),
+        CachingPolicy::Rfc9111(_) => headers.get(ETAG).is_some_and(|tag| tag.as_bytes().starts_with(b"\"")),
+        CachingPolicy::Repository { .. } => digest.is_some() || resume::strong_validator(headers).is_some(),
     };
-    (growing.total().is_some() && is_nameable && growing.plan().digest.as_ref() == digest).then_some(growing)
+    (partial.total().is_some() && is_nameable && partial.plan().digest.as_ref() == digest).then_some(partial)
 }
 
 /// Returns up to `SOURCES_MAX` sources in the order in which to try them. Sources that recently sent wrong bytes come
 /// after healthy ones, and sources that are known to be down come last.
 pub(super) fn ordered_sources(upstreams: &Upstreams, sources: &[Url]) -> Vec<Url> {
     let mut sources = sources.to_vec();
-    sources.sort_by_cached_key(|source| (upstreams.down(source).is_some(), upstreams.is_distrusted(source)));
+    sources.sort_by_cached_key(|source| (upstreams.outage_fault(source).is_some(), upstreams.is_distrusted(source)));
     sources.truncate(SOURCES_MAX);
     sources
 }
@@ -254,10 +256,15 @@ pub(crate) fn node_request_headers() -> HeaderMap {
 
 /// Returns whether the result of a resume request is valid for the whole file. If not, the server objects only to the
 /// range, which no client requested, perhaps because it once announced too large a length.
-fn applies_to_whole_file(growing: &PartialObject, sent: &Result<UpstreamResponse, Fault>) -> bool {
+fn applies_to_whole_file(partial: &PartialObject, sent: &Result<UpstreamResponse, Fault>) -> bool {
     match sent {
         Ok(response) => match response.status.as_u16() {
-            206 => resume::continues(growing.version(), growing.present_until(0), response.status, &response.headers),
+            206 => resume::continues_same_version(
+                partial.version(),
+                partial.present_until(0),
+                response.status,
+                &response.headers,
+            ),
             status => matches!(status, 200 | 404 | 410 | 429 | 502..=504),
         },
         Err(fault) => !matches!(fault.cause, Cause::Malformed { .. } | Cause::Truncated { .. }),
@@ -265,8 +272,8 @@ fn applies_to_whole_file(growing: &PartialObject, sent: &Result<UpstreamResponse
 }
 
 /// Discards a partial download that cannot be resumed.
-pub(super) async fn drop_partial(growing: Arc<PartialObject>) {
-    let _ = tasks::blocking("drop a download", move || growing.discard()).await;
+pub(super) async fn drop_partial(partial: Arc<PartialObject>) {
+    let _ = tasks::run_blocking("drop a download", move || partial.discard()).await;
 }
 
 /// Reads a small response into memory.
@@ -275,7 +282,7 @@ pub(super) async fn drop_partial(growing: Arc<PartialObject>) {
 /// Fails if the body of a successful response is incomplete or too long. The body of any other response is truncated
 /// instead.
 pub(crate) async fn read_small_response(mut response: UpstreamResponse) -> Result<SmallResponse, Fault> {
-    let (body, end) = response.body.read(SMALL_BODY_MAX).await;
+    let (body, end) = response.body.read_up_to(SMALL_BODY_MAX).await;
     if response.status.is_success() {
         end?;
     }

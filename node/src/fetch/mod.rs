@@ -3,7 +3,7 @@
 //! another.
 //!
 //! This module does not track clients or their metadata. It returns a new version of top-level metadata as
-//! `FetchOutcome::NextRoot`, and the caller decides when to serve it.
+//! `FetchOutcome::NewTopLevel`, and the caller decides when to serve it.
 
 mod download;
 mod downloads;
@@ -42,22 +42,22 @@ use crate::content::{KeyHash, Url};
 use crate::family::{ExpectedContent, classify};
 use crate::fault::Fault;
 use crate::os::clock::Clock;
-use crate::os::rate::Limiter;
-use crate::os::workers::Workers;
+use crate::os::rate::RateLimiter;
+use crate::os::workers::WorkerPool;
 use crate::repository::{ExpectedChecksum, Generations, KnownRepositories, ResolvedUrl, root};
 use crate::rules::hops::Hops;
 use crate::store::Store;
 use crate::telemetry::Telemetry;
 use crate::upstream::Upstreams;
 
-pub use download::{Download, HELD_BACK_BYTES, NewDownload, Source};
+pub use download::{Download, DownloadSource, HELD_BACK_BYTES, NewDownload};
 pub use downloads::{Downloads, LocalContent};
 pub(crate) use held_back::{HeldBackVersions, HoldBackReason};
 pub(crate) use mirrors::{node_request_headers, read_small_response};
 pub(crate) use prefetch::store_file;
-pub use reader::Reader;
+pub use reader::DownloadReader;
 pub(crate) use reader::is_store_failure;
-pub(crate) use request::{Caching, FetchOutcome, FetchRequest, MetadataSource, NextRoot, SmallResponse};
+pub(crate) use request::{CachingPolicy, FetchOutcome, FetchRequest, MetadataSource, NewTopLevel, SmallResponse};
 pub(crate) use shared::OtherContent;
 pub(crate) use stored::{freshness_state, matches_digest, refresh_entry};
 pub use throttle::PrefetchThrottle;
@@ -72,7 +72,7 @@ const COMMIT_THREADS_MAX: usize = 16;
 
 /// Settings for fetching and serving content.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct FetchOptions {
     /// The node's name in the `Via` and `Cache-Status` headers.
     pub name: String,
     pub freshness: config::Freshness,
@@ -84,7 +84,7 @@ pub struct Options {
     pub copy_rate: Option<u64>,
 }
 
-impl Options {
+impl FetchOptions {
     /// Returns the canonical form of `url` and the content expected there, taking `checksum` into account if it is
     /// given.
     pub fn resolve_url(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> (Url, ExpectedContent) {
@@ -105,15 +105,15 @@ impl Options {
     }
 
     /// Returns the keyring against which this top-level metadata must be verified, if one is configured.
-    pub(crate) fn keyring(&self, root: &Url) -> Option<&Path> {
-        let keyring = self.repos.keyring(root)?;
-        root::locate(root).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
+    pub(crate) fn keyring_for(&self, top_level: &Url) -> Option<&Path> {
+        let keyring = self.repos.keyring_for(top_level)?;
+        root::locate_top_level(top_level).is_some_and(|place| place.kind.lists_packages()).then_some(keyring)
     }
 }
 
 /// The services that are needed to handle a request. `Fetcher`, `Snapshots` and `Proxy` all have access to them.
 pub struct Services {
-    pub options: Options,
+    pub options: FetchOptions,
     pub store: Store,
     pub upstreams: Upstreams,
     pub site: Site,
@@ -132,14 +132,14 @@ impl Services {
     /// # Errors
     /// Fails if the node's name is not a valid header value.
     pub fn new(
-        options: Options,
+        options: FetchOptions,
         store: Store,
         upstreams: Upstreams,
         site: Site,
         telemetry: Arc<Telemetry>,
         clock: Clock,
     ) -> Result<Self, Fault> {
-        let hops = Hops::new(&options.name, &site.id().to_string())?;
+        let hops = Hops::new(&options.name, &site.site_id().to_string())?;
         let (downloads, held_back) = (Downloads::default(), HeldBackVersions::new());
         let contradicted = Cache::new(CONTRADICTED_MAX);
         Ok(Self { options, store, upstreams, site, telemetry, clock, downloads, hops, held_back, contradicted })
@@ -148,30 +148,30 @@ impl Services {
 
 /// Fetches content from peers and upstream into the cache. Cheap to clone.
 #[derive(Clone)]
-pub struct Fetcher(Arc<Inner>);
+pub struct Fetcher(Arc<FetcherInner>);
 
-struct Inner {
+struct FetcherInner {
     services: Services,
     /// Keys whose responses turned out not to be shareable between clients.
     unshared: Cache<KeyHash, ()>,
     /// Held while an RFC 9111 response is added to or removed from the cache.
     shelf: tokio::sync::Mutex<()>,
     /// Threads that write small files to disk once they are complete in memory.
-    commits: Workers,
-    copies: Arc<Limiter>,
+    commits: WorkerPool,
+    copies: Arc<RateLimiter>,
 }
 
 impl Fetcher {
     /// Returns the store, the site and the other components that requests use.
-    pub fn handles(&self) -> &Services {
+    pub fn services(&self) -> &Services {
         &self.0.services
     }
 
     pub fn new(services: Services) -> Self {
-        let copies = Arc::new(Limiter::new(services.options.copy_rate));
-        services.store.set_external_bytes(services.options.generations.bytes());
+        let copies = Arc::new(RateLimiter::new(services.options.copy_rate));
+        services.store.set_external_bytes(services.options.generations.size_bytes());
         let (unshared, shelf, landings) =
-            (Cache::new(UNSHARED_MAX), Default::default(), Workers::new(COMMIT_THREADS_MAX));
-        Self(Arc::new(Inner { services, unshared, shelf, commits: landings, copies }))
+            (Cache::new(UNSHARED_MAX), Default::default(), WorkerPool::new(COMMIT_THREADS_MAX));
+        Self(Arc::new(FetcherInner { services, unshared, shelf, commits: landings, copies }))
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct MultiSource<'a> {
     first: Option<PeerSource>,
     requests: Vec<PeerRequest>,
     origin: Instant,
-    looked: Instant,
+    searched_at: Instant,
     /// The most recent error, which is returned if no peer is left.
     fault: Fault,
 }
@@ -47,7 +47,7 @@ struct PeerRequest {
 }
 
 /// The index of a request and its next chunk, error or end of stream.
-type Event = (usize, Option<Result<Bytes, Fault>>);
+type PeerEvent = (usize, Option<Result<Bytes, Fault>>);
 
 impl<'a> MultiSource<'a> {
     /// Creates the download. `first` is an open transfer that starts at the first missing byte.
@@ -55,12 +55,12 @@ impl<'a> MultiSource<'a> {
         let now = Instant::now();
         Self {
             download,
-            sources: RangeScheduler::new(download.free_gaps(), download.holders(first.peer())),
+            sources: RangeScheduler::new(download.unassigned_gaps(), download.peer_sources(first.peer())),
             fault: peer_unavailable(first.peer()),
             first: Some(first),
             requests: Vec::new(),
             origin: now,
-            looked: now,
+            searched_at: now,
         }
     }
 
@@ -91,12 +91,12 @@ impl<'a> MultiSource<'a> {
             let deadline = deadline.map(|deadline| self.origin + Duration::from_micros(deadline.as_micros()));
             let mut next = tokio::select! {
                 biased;
-                event = next(&mut self.requests) => Some(event),
+                event = next_event(&mut self.requests) => Some(event),
                 () = tokio::time::sleep_until(deadline.unwrap_or(self.origin)), if deadline.is_some() => None,
             };
             // Poll every request before judging any peer as slow, because this thread itself may have been delayed.
             for _ in 0..self.requests.len() {
-                let Some(event) = next.take().or_else(|| self::next(&mut self.requests).now_or_never()) else { break };
+                let Some(event) = next.take().or_else(|| next_event(&mut self.requests).now_or_never()) else { break };
                 self.handle_event(event, hasher)?;
             }
             if !std::mem::replace(&mut has_begun, true) {
@@ -117,64 +117,64 @@ impl<'a> MultiSource<'a> {
     fn find_more_peers(&mut self) {
         if let Some(request) = self.requests.first()
             && self.sources.is_short_of_peers()
-            && self.looked.elapsed() >= POLL_INTERVAL
+            && self.searched_at.elapsed() >= POLL_INTERVAL
         {
-            self.looked = Instant::now();
-            let holders = self.download.holders(request.peer);
+            self.searched_at = Instant::now();
+            let holders = self.download.peer_sources(request.peer);
             holders.into_iter().for_each(|holder| self.sources.add_peer(holder));
         }
     }
 
     fn request_range(&mut self, id: RequestId, peer: NodeId, bytes: Range<u64>) {
-        let site = &self.download.fetcher.handles().site;
+        let site = &self.download.fetcher.services().site;
         if self.requests.is_empty() {
             self.download.set_source(Hierarchy::Sibling(&site.name_of(peer)).to_string());
         }
         let at = bytes.start;
         let asked = self.first.take().filter(|first| first.peer() == peer && first.will_send(&bytes));
         let chunks = match asked {
-            Some(source) => chunks(source).boxed(),
+            Some(source) => chunk_stream(source).boxed(),
             None => {
                 tracing::debug!(url = %self.download.plan().url, %peer, ?bytes, "requesting a range from a peer");
                 let (site, key, known) = (site.clone(), self.download.key_at(peer), self.download.use_peer(peer));
-                let expected = self.download.expected();
+                let expected = self.download.expected_object();
                 let asked = async move {
                     let got = site.get(peer, &key, known, bytes, FIRST_BYTE_TIMEOUT).await;
                     // Accept only a complete object, because a partial one cannot be verified as it arrives.
                     let whole = got.filter(|(_, told)| told.object.is_some() && told.object == expected);
                     whole.map(|(source, _)| source).ok_or_else(|| peer_unavailable(peer))
                 };
-                asked.map_ok(chunks).try_flatten_stream().boxed()
+                asked.map_ok(chunk_stream).try_flatten_stream().boxed()
             }
         };
         self.requests.push(PeerRequest { id, peer, at, chunks });
     }
 
-    fn handle_event(&mut self, (index, received): Event, hasher: &Hasher) -> Result<(), Fault> {
+    fn handle_event(&mut self, (index, received): PeerEvent, hasher: &Hasher) -> Result<(), Fault> {
         let now = self.now();
         let request = &mut self.requests[index];
         match received {
             Some(Ok(chunk)) => {
                 let bytes = request.at..request.at + chunk.len() as u64;
-                self.download.fetcher.handles().telemetry.received_from_peers(chunk.len() as u64);
-                let written = self.download.growing.write_at(bytes.start, &chunk)?;
+                self.download.fetcher.services().telemetry.received_from_peers(chunk.len() as u64);
+                let written = self.download.partial.write_at(bytes.start, &chunk)?;
                 self.download.updates.notify_waiters();
-                hasher.written(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
+                hasher.hash_written(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
                 request.at = bytes.end;
-                self.sources.arrived(now, request.id, bytes);
+                self.sources.record_received(now, request.id, bytes);
                 // Rotate the requests so that they are polled fairly.
                 self.requests.rotate_left(index + 1);
             }
             ended => {
                 let PeerRequest { id, peer, .. } = self.requests.remove(index);
                 // If the request has delivered all its bytes, `RangeScheduler` has already dropped it and ignores the
-                // call to `failed`.
+                // call to `record_failure`.
                 if let Some(Err(fault)) = ended {
                     tracing::info!(url = %self.download.plan().url, %fault, "a source failed");
                     self.download.cluster.lock().peers.insert(peer);
                     self.fault = fault;
                 }
-                self.sources.failed(id);
+                self.sources.record_failure(id);
             }
         }
         Ok(())
@@ -182,7 +182,7 @@ impl<'a> MultiSource<'a> {
 }
 
 /// Returns the next event of any request; waits for ever when there is none.
-async fn next(requests: &mut [PeerRequest]) -> Event {
+async fn next_event(requests: &mut [PeerRequest]) -> PeerEvent {
     std::future::poll_fn(|cx| {
         for (index, request) in requests.iter_mut().enumerate() {
             if let Poll::Ready(received) = request.chunks.poll_next_unpin(cx) {
@@ -194,8 +194,8 @@ async fn next(requests: &mut [PeerRequest]) -> Event {
     .await
 }
 
-fn chunks(source: PeerSource) -> impl Stream<Item = Result<Bytes, Fault>> {
-    stream::try_unfold(source, async |mut source| Ok(source.chunk().await?.map(|chunk| (chunk, source))))
+fn chunk_stream(source: PeerSource) -> impl Stream<Item = Result<Bytes, Fault>> {
+    stream::try_unfold(source, async |mut source| Ok(source.next_chunk().await?.map(|chunk| (chunk, source))))
 }
 
 /// Returns the error for a peer that no longer has the object or does not respond.

@@ -9,10 +9,12 @@ use super::mirrors::MirrorResponse;
 use super::pending::STALE_AFTER;
 use super::response::MirrorResults;
 use super::{FetchOutcome, FetchRequest, Fetcher};
-use crate::cluster::source::Offer;
+use crate::cluster::source::PeerOffer;
 use crate::family::Class;
 use crate::rules::packages::{self, FreshnessState, RequestDirectives};
-use crate::rules::version::{Comparison, conditions, distinguishes_versions, has_validators, validates};
+use crate::rules::version::{
+    VersionOrder, conditional_headers, distinguishes_versions, has_validators, validates_stored,
+};
 use crate::rules::{CacheDecision, ExchangeTimes, Version};
 
 /// Upstream's verdict on a peer's copy.
@@ -27,21 +29,22 @@ pub(super) enum Revalidation {
 
 impl Fetcher {
     /// Returns whether a package that a peer offers must be revalidated before it is served.
-    pub(super) fn needs_revalidation(&self, fetch: &FetchRequest, offer: &Offer) -> bool {
+    pub(super) fn needs_revalidation(&self, fetch: &FetchRequest, offer: &PeerOffer) -> bool {
         // A digest identifies the content, and a file that the peer is still downloading is current.
         if fetch.expected.class != Class::Package || fetch.expected.digest().is_some() || offer.object.is_none() {
             return false;
         }
         // A package normally never changes under its name. But this node would not notice a rebuild if it lacks the
         // metadata that the peer has, or if it cannot store metadata.
-        let lacks_metadata = offer.described.digest.is_some() || self.handles().store.is_degraded();
+        let lacks_metadata = offer.metadata.digest.is_some() || self.services().store.is_degraded();
         if !(fetch.expected.may_change() || fetch.force_revalidate || lacks_metadata) {
             return false;
         }
         let freshness = FreshnessState { unconfirmed_for: offer.confirmed_age, immutable: false, lifetime: None };
         let class = if fetch.expected.may_change() { Class::MutableMetadata } else { Class::Package };
         let demand = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
-        packages::decide(class, Some(freshness), demand, &self.handles().options.freshness) != CacheDecision::Serve
+        packages::cache_decision(class, Some(freshness), demand, &self.services().options.freshness)
+            != CacheDecision::Serve
     }
 
     /// Sends upstream a conditional request for a peer's version of the content.
@@ -51,34 +54,34 @@ impl Fetcher {
         copy: Version<'a>,
     ) -> BoxFuture<'a, Revalidation> {
         async move {
-            if fetch.sources.iter().all(|source| self.handles().upstreams.down(source).is_some()) {
+            if fetch.sources.iter().all(|source| self.services().upstreams.outage_fault(source).is_some()) {
                 return Revalidation::Unconfirmed;
             }
-            self.handles().telemetry.revalidated();
+            self.services().telemetry.count_revalidation();
             let can_be_confirmed =
                 fetch.trusts_dates || !fetch.expected.may_change() || distinguishes_versions(copy.headers);
             let mut conditional = fetch.clone();
             if can_be_confirmed {
-                conditional.headers.extend(conditions(copy.headers));
+                conditional.headers.extend(conditional_headers(copy.headers));
             }
-            let requested_at = self.handles().clock.now();
+            let requested_at = self.services().clock.now();
             let request = tokio::time::timeout(STALE_AFTER, self.first_response(&conditional, &Method::GET));
             let Ok(Ok((response, source))) = request.await else { return Revalidation::Unconfirmed };
             let theirs = Version { headers: &response.headers, total: response.body.length(), digest: None };
             let is_same = || match has_validators(copy.headers) {
-                true => copy.compare(theirs, response.url == source && fetch.sources.len() == 1) == Comparison::Same,
+                true => copy.compare(theirs, response.url == source && fetch.sources.len() == 1) == VersionOrder::Same,
                 // Without validators, a package with the same name and length counts as the same.
                 false => !fetch.expected.may_change() && theirs.total == copy.total,
             };
             match response.status {
-                StatusCode::NOT_MODIFIED if validates(copy.headers, &response.headers) => Revalidation::Current,
+                StatusCode::NOT_MODIFIED if validates_stored(copy.headers, &response.headers) => Revalidation::Current,
                 StatusCode::OK if can_be_confirmed && is_same() => Revalidation::Current,
                 StatusCode::TOO_MANY_REQUESTS => Revalidation::Unconfirmed,
                 StatusCode::OK if packages::is_web_page(&response.headers) && !source.is_https() => {
                     Revalidation::Unconfirmed
                 }
                 StatusCode::OK => {
-                    let exchange = ExchangeTimes { requested_at, responded_at: self.handles().clock.now() };
+                    let exchange = ExchangeTimes { requested_at, responded_at: self.services().clock.now() };
                     let received = MirrorResponse { response, partial: None, exchange };
                     Revalidation::Outdated(
                         self.evaluate_response(fetch, &source, received, &mut MirrorResults::default()).await,

@@ -33,13 +33,13 @@ impl Fetcher {
     /// Returns whether `joiner` names a source that the fetch `joined` will not try.
     pub(super) fn has_other_source(&self, joiner: &FetchRequest, joined: &FetchRequest) -> bool {
         let is_tried =
-            |source| self.handles().options.all_sources(&joined.url, joined.sources.clone()).contains(source);
+            |source| self.services().options.all_sources(&joined.url, joined.sources.clone()).contains(source);
         joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
     }
 
     /// Waits for the outcome of a fetch from other sources. If that fails or stays silent, `fetch` tries its own.
     /// Also returns whether the outcome is that of another request.
-    pub(super) fn joined_or_own<'a>(
+    pub(super) fn wait_or_use_own_sources<'a>(
         &'a self,
         fetch: &'a FetchRequest,
         joined: impl Future<Output = FetchOutcome> + Send + 'a,
@@ -62,16 +62,16 @@ impl Fetcher {
     /// Fetches from upstream without a download lease. Requests for the same URL still share this fetch.
     async fn fetch_from_own_sources(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
         let slot = KeyHash::of(&[b"own sources ", &fetch.key.0[..], fetch.url.as_str().as_bytes()].concat());
-        let (waiter, leader) = self.enter_as(slot, fetch);
+        let (waiter, leader) = self.join_or_lead_as(slot, fetch);
         let (fetcher, mut own, has_joined) = (self.clone(), fetch.clone(), leader.is_none());
         let work = leader.map(|leader| {
             async move {
-                own.sources = fetcher.handles().options.all_sources(&own.url, std::mem::take(&mut own.sources));
+                own.sources = fetcher.services().options.all_sources(&own.url, std::mem::take(&mut own.sources));
                 leader.finish(fetcher.fetch_from_mirrors(&own, &mut MirrorResults::default()).await);
             }
             .boxed()
         });
-        (tasks::alongside("fetch", work, waiter.unbounded()).await, has_joined)
+        (tasks::run_alongside("fetch", work, waiter.wait_without_timeout()).await, has_joined)
     }
 
     /// Requests the content from upstream once a followed peer has been silent for too long. The future resolves only
@@ -79,9 +79,10 @@ impl Fetcher {
     pub(super) fn overtake_silent_peer<'a>(&'a self, fetch: FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
             tokio::time::sleep(own_sources_after(&fetch.url)).await;
-            if fetch.cached.is_none() && !self.handles().downloads.has(&fetch.key) {
+            if fetch.cached.is_none() && !self.services().downloads.is_downloading(&fetch.key) {
                 let fetched = self.fetch_from_mirrors(&fetch, &mut MirrorResults::default()).await;
-                if matches!(fetched, FetchOutcome::Download(_) | FetchOutcome::Unshared(..)) && fetched.has_content() {
+                if matches!(fetched, FetchOutcome::Downloading(_) | FetchOutcome::Unshared(..)) && fetched.has_content()
+                {
                     return fetched;
                 }
             }

@@ -16,21 +16,21 @@ use tokio::sync::watch;
 use super::mirrors::ordered_sources;
 use super::offers::Revalidation;
 use super::request::take_once;
-use super::{Download, FetchOutcome, FetchRequest, Fetcher, MetadataSource, NewDownload, NextRoot, Source};
+use super::{Download, DownloadSource, FetchOutcome, FetchRequest, Fetcher, MetadataSource, NewDownload, NewTopLevel};
 use crate::cluster::site::{DownloadLease, FreshnessOutcome, LeaseOutcome, RevalidationLease, Site};
-use crate::cluster::source::{Offer, PeerSource};
+use crate::cluster::source::{PeerOffer, PeerSource};
 use crate::cluster::transfer::KnownContent;
-use crate::config::Window;
+use crate::config::FreshnessWindow;
 use crate::content::{Digest, KeyHash};
 use crate::family::{Class, classify};
 use crate::repository::ResolvedUrl;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::version::Comparison;
+use crate::rules::version::VersionOrder;
 use crate::rules::{CacheDecision, Version};
 use crate::store::{GroupList, ObjectId};
 
 /// Maximum number of times that a fetch asks the coordinator for a peer to follow.
-const FOLLOWED_MAX: usize = 4;
+const FOLLOWED_PEERS_MAX: usize = 4;
 
 /// Maximum number of peers that one download tries.
 const PEERS_MAX: usize = 8;
@@ -40,7 +40,7 @@ pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Largest package, in bytes, that is copied and verified completely before a client gets the first byte. This takes a
 /// few seconds on a slow LAN.
-const COMPARED_MAX: u64 = 64 * 1024 * 1024;
+const COMPARED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// The leases that this node holds for one fetch.
 #[derive(Default)]
@@ -60,7 +60,7 @@ impl FetchLease {
             (FetchOutcome::Revalidated, Some(entry)) | (FetchOutcome::Replaced(entry), _) => {
                 version_name(&entry.head.headers)
             }
-            (FetchOutcome::Download(download), _) => version_name(&download.plan().head.headers),
+            (FetchOutcome::Downloading(download), _) => version_name(&download.plan().head.headers),
             _ => None,
         };
         if let (Some(revalidation), Some(version)) = (self.revalidation_lease.take(), version) {
@@ -91,15 +91,19 @@ impl PeerCandidate {
 /// upstream.
 struct SourceSelector {
     key: KeyHash,
-    known: VecDeque<PeerCandidate>,
+    candidates: VecDeque<PeerCandidate>,
     follows: usize,
 }
 
 impl SourceSelector {
     /// Returns the next peer to try. `Err` means that upstream is next, and carries the download lease if one was
     /// granted. `broken` is the peer that failed last.
-    async fn next(&mut self, site: &Site, broken: Option<NodeId>) -> Result<PeerCandidate, Option<DownloadLease>> {
-        if let Some(candidate) = self.known.pop_front() {
+    async fn next_source(
+        &mut self,
+        site: &Site,
+        broken: Option<NodeId>,
+    ) -> Result<PeerCandidate, Option<DownloadLease>> {
+        if let Some(candidate) = self.candidates.pop_front() {
             return Ok(candidate);
         }
         if self.follows == 0 {
@@ -114,9 +118,9 @@ impl SourceSelector {
 }
 
 /// Returns the peers that probably have or are downloading the content under any of these keys, best first.
-fn candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
+fn peer_candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
     let of_name = |name| {
-        let plan = site.plan(&name);
+        let plan = site.plan_fetch(&name);
         plan.sources.into_iter().map(move |source| {
             let timeout = source.hedge_after.max(FIRST_BYTE_TIMEOUT);
             PeerCandidate { peer: source.peer, name, timeout, keep: plan.keep }
@@ -131,20 +135,20 @@ impl Fetcher {
     pub(super) async fn fetch_from_site(&self, fetch: &mut FetchRequest) -> Result<FetchOutcome, FetchLease> {
         if fetch.cached.is_none() {
             let download = match self.fetch_from_peers(fetch).await? {
-                FetchOutcome::Download(download) if is_unconfirmed_metadata(fetch, &download) => download,
+                FetchOutcome::Downloading(download) if is_unconfirmed_metadata(fetch, &download) => download,
                 fetched => return Ok(fetched),
             };
-            let Some(entry) = download.stored().await else {
+            let Some(entry) = download.wait_until_stored().await else {
                 if !download.was_refused_by_store() {
                     return Err(FetchLease::default());
                 }
                 return match self.revalidate_peer_copy(fetch, download.version()).await {
-                    Revalidation::Current | Revalidation::Unconfirmed => Ok(FetchOutcome::Download(download)),
+                    Revalidation::Current | Revalidation::Unconfirmed => Ok(FetchOutcome::Downloading(download)),
                     Revalidation::Outdated(fetched) => fetched.ok_or_else(FetchLease::default),
                 };
             };
             let demand = RequestDirectives { revalidate: fetch.force_revalidate, ..RequestDirectives::default() };
-            let decision = self.handles().decide(&fetch.expected, Some(&entry), demand);
+            let decision = self.services().cache_decision(&fetch.expected, Some(&entry), demand);
             fetch.cached = Some(entry);
             if decision == CacheDecision::Serve {
                 return Ok(FetchOutcome::Revalidated);
@@ -157,20 +161,20 @@ impl Fetcher {
     async fn fetch_from_peers(&self, fetch: &FetchRequest) -> Result<FetchOutcome, FetchLease> {
         // If only one node has the object, let the coordinator choose the source, because other nodes may be requesting
         // it at the same time.
-        let is_sole = self.handles().site.plan(&fetch.key).is_sole();
-        let known = if is_sole { VecDeque::new() } else { candidates(&self.handles().site, fetch.keys()) };
-        let mut turns = SourceSelector { key: fetch.key, known, follows: FOLLOWED_MAX };
+        let is_sole = self.services().site.plan_fetch(&fetch.key).is_sole();
+        let known = if is_sole { VecDeque::new() } else { peer_candidates(&self.services().site, fetch.keys()) };
+        let mut turns = SourceSelector { key: fetch.key, candidates: known, follows: FOLLOWED_PEERS_MAX };
         let (mut broken, mut announcement) = (None, None);
         loop {
-            if turns.known.is_empty() {
-                announcement.get_or_insert_with(|| self.handles().downloads.announce(fetch.key));
+            if turns.candidates.is_empty() {
+                announcement.get_or_insert_with(|| self.services().downloads.announce_pending(fetch.key));
             }
-            match turns.next(&self.handles().site, broken).await {
+            match turns.next_source(&self.services().site, broken).await {
                 Ok(candidate) => {
                     if let Some((source, mut offer)) = self.open_at_peer(fetch, &candidate).await {
                         if self.needs_revalidation(fetch, &offer) {
                             let copy =
-                                Version { headers: &offer.described.head.headers, total: offer.total, digest: None };
+                                Version { headers: &offer.metadata.head.headers, total: offer.total, digest: None };
                             match self.revalidate_peer_copy(fetch, copy).await {
                                 Revalidation::Current => offer.confirmed_age = Duration::ZERO,
                                 Revalidation::Unconfirmed => {}
@@ -178,7 +182,7 @@ impl Fetcher {
                             }
                         }
                         if let Some(download) = self.accept_offer(fetch, &candidate, source, offer).await {
-                            return Ok(FetchOutcome::Download(download));
+                            return Ok(FetchOutcome::Downloading(download));
                         }
                     }
                     broken = Some(candidate.peer).filter(|_| candidate.name == fetch.key).or(broken);
@@ -198,36 +202,36 @@ impl Fetcher {
     /// Revalidates the cached version using a peer's recent or pending revalidation. Otherwise returns the lease to
     /// revalidate it with upstream.
     async fn revalidate_with_site(&self, fetch: &FetchRequest) -> Result<FetchOutcome, FetchLease> {
-        let Some(entry) = fetch.cached.as_ref().filter(|_| !self.handles().site.is_alone()) else {
+        let Some(entry) = fetch.cached.as_ref().filter(|_| !self.services().site.is_alone()) else {
             return Err(FetchLease::default());
         };
-        let freshness = &self.handles().options.freshness;
+        let freshness = &self.services().options.freshness;
         let window = if fetch.expected.may_change() { freshness.metadata } else { freshness.package };
         let age = match (&fetch.prefetch, window) {
             (Some(ahead), _) => ahead.age,
-            (None, Window::For(window)) if !fetch.force_revalidate => window,
+            (None, FreshnessWindow::For(window)) if !fetch.force_revalidate => window,
             _ => Duration::ZERO,
         };
-        match self.handles().site.query_freshness(&fetch.key, age).await {
+        match self.services().site.query_freshness(&fetch.key, age).await {
             FreshnessOutcome::Revalidate(revalidation) => {
                 Err(FetchLease { revalidation_lease: Some(revalidation), ..FetchLease::default() })
             }
             FreshnessOutcome::Known { version, age, .. } if Some(version) == version_name(&entry.head.headers) => {
-                self.handles().store.mark_revalidated_at(entry, self.handles().clock.now().before(age));
+                self.services().store.mark_revalidated_at(entry, self.services().clock.now().earlier_by(age));
                 Ok(FetchOutcome::Revalidated)
             }
             // A peer has received a different version from upstream, so fetch it from that peer.
             FreshnessOutcome::Known { version, by, .. } => {
                 let newer = self.open_at_peer(fetch, &PeerCandidate::named(by, fetch.key)).await;
                 // A peer that could not store the new version still offers its old one.
-                let newer = newer.filter(|(_, offer)| version_name(&offer.described.head.headers) == Some(version));
+                let newer = newer.filter(|(_, offer)| version_name(&offer.metadata.head.headers) == Some(version));
                 let (source, offer) = newer.ok_or_else(FetchLease::default)?;
                 let download = self.download_from_peer(fetch, fetch.key, source, offer);
-                if self.is_next_root(fetch).await {
+                if self.is_new_top_level(fetch).await {
                     let (from, lease) = (MetadataSource::Peer(by), FetchLease::default());
-                    return Ok(FetchOutcome::NextRoot(take_once(NextRoot { download, from, lease })));
+                    return Ok(FetchOutcome::NewTopLevel(take_once(NewTopLevel { download, from, lease })));
                 }
-                self.start(download).map(FetchOutcome::Download).map_err(|_| FetchLease::default())
+                self.start_download(download).map(FetchOutcome::Downloading).map_err(|_| FetchLease::default())
             }
         }
     }
@@ -236,16 +240,16 @@ impl Fetcher {
     /// upstream.
     pub(crate) async fn fetch_only_from_peers(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
         // Metadata that must be verified has to be fetched together with its signature.
-        if self.handles().options.keyring(&fetch.url).is_some() {
+        if self.services().options.keyring_for(&fetch.url).is_some() {
             return None;
         }
-        for candidate in candidates(&self.handles().site, fetch.keys()) {
+        for candidate in peer_candidates(&self.services().site, fetch.keys()) {
             let got = match self.open_at_peer(fetch, &candidate).await {
                 Some((source, offer)) => self.accept_offer(fetch, &candidate, source, offer).await,
                 None => None,
             };
             // Another request may have started the download in the meantime.
-            if let Some(download) = got.or_else(|| self.handles().downloads.join(&fetch.key)) {
+            if let Some(download) = got.or_else(|| self.services().downloads.join(&fetch.key)) {
                 return Some(download);
             }
         }
@@ -253,9 +257,9 @@ impl Fetcher {
     }
 
     /// Returns the first peer that offers the content, and its offer, without transferring the body.
-    pub(crate) async fn head_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, Offer)> {
-        for candidate in candidates(&self.handles().site, fetch.keys()) {
-            let offer = self.handles().site.head(candidate.peer, &candidate.name, candidate.timeout).await;
+    pub(crate) async fn head_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, PeerOffer)> {
+        for candidate in peer_candidates(&self.services().site, fetch.keys()) {
+            let offer = self.services().site.request_head(candidate.peer, &candidate.name, candidate.timeout).await;
             if let Some(offer) = offer.filter(|offer| self.is_usable_offer(fetch, &candidate.name, offer)) {
                 return Some((candidate.peer, offer));
             }
@@ -264,28 +268,28 @@ impl Fetcher {
     }
 
     /// Replicates the object with this key from a peer. Returns whether it is now cached locally.
-    pub async fn copy(&self, key: KeyHash, from: NodeId) -> bool {
-        if self.handles().store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
+    pub async fn copy_from_peer(&self, key: KeyHash, from: NodeId) -> bool {
+        if self.services().store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
             return true;
         }
         let range = 0..u64::MAX;
         let Some((mut source, offer)) =
-            self.handles().site.get(from, &key, KnownContent::Nothing, range, FIRST_BYTE_TIMEOUT).await
+            self.services().site.get(from, &key, KnownContent::Nothing, range, FIRST_BYTE_TIMEOUT).await
         else {
             return false;
         };
-        source.limit(self.0.copies.clone());
-        let url = offer.described.url.clone();
+        source.set_rate_limiter(self.0.copies.clone());
+        let url = offer.metadata.url.clone();
         if self.is_purged(&url, key, &url, offer.confirmed_age) {
             return false;
         }
-        let ResolvedUrl { sources, .. } = self.handles().options.repos.resolve(&url);
+        let ResolvedUrl { sources, .. } = self.services().options.repos.resolve(&url);
         let expected = classify(&url).expected_content();
         let fetch = FetchRequest { key, ..FetchRequest::new(ResolvedUrl { key: url, sources }, expected) };
         let mut copy = self.download_from_peer(&fetch, key, source, offer);
         copy.options.is_copy = true;
-        match self.start(copy) {
-            Ok(download) => download.stored().await.is_some(),
+        match self.start_download(copy) {
+            Ok(download) => download.wait_until_stored().await.is_some(),
             Err(_) => false,
         }
     }
@@ -296,34 +300,34 @@ impl Fetcher {
         fetch: &FetchRequest,
         candidate: &PeerCandidate,
         source: PeerSource,
-        offer: Offer,
+        offer: PeerOffer,
     ) -> Option<Arc<Download>> {
         // The peer may have an earlier build with the same name and length. If so, verify all of it before serving any
         // bytes.
-        let is_sure = is_same(fetch, &candidate.name, &offer) || offer.object.is_none();
+        let is_sure = is_same_content(fetch, &candidate.name, &offer) || offer.object.is_none();
         let mut download = self.download_from_peer(fetch, candidate.name, source, offer);
         // Always cache metadata, because it is small and every client requests it.
         download.options.keep = candidate.keep || !is_sure || fetch.expected.class != Class::Package;
-        let download = self.start(download).ok()?;
-        if !is_sure && download.stored().await.is_none() {
+        let download = self.start_download(download).ok()?;
+        if !is_sure && download.wait_until_stored().await.is_none() {
             // A mismatch in a peer's copy does not mean that upstream contradicts the checksum.
-            self.handles().contradicted.remove(&fetch.key);
+            self.services().contradicted.remove(&fetch.key);
             return None;
         }
         Some(download)
     }
 
-    async fn open_at_peer(&self, fetch: &FetchRequest, candidate: &PeerCandidate) -> Option<(PeerSource, Offer)> {
+    async fn open_at_peer(&self, fetch: &FetchRequest, candidate: &PeerCandidate) -> Option<(PeerSource, PeerOffer)> {
         let PeerCandidate { peer, name, timeout, .. } = candidate;
-        let got = self.handles().site.get(*peer, name, KnownContent::Nothing, 0..u64::MAX, *timeout).await;
+        let got = self.services().site.get(*peer, name, KnownContent::Nothing, 0..u64::MAX, *timeout).await;
         got.filter(|(_, offer)| self.is_usable_offer(fetch, name, offer))
     }
 
     /// Returns whether a peer's offer may be the expected content. Purged content is rejected, because the peer may not
     /// have received the purge order yet.
-    fn is_usable_offer(&self, fetch: &FetchRequest, name: &KeyHash, offer: &Offer) -> bool {
-        (is_same(fetch, name, offer) || may_be_same(fetch, offer))
-            && !self.is_purged(&fetch.url, *name, &offer.described.url, offer.confirmed_age)
+    fn is_usable_offer(&self, fetch: &FetchRequest, name: &KeyHash, offer: &PeerOffer) -> bool {
+        (is_same_content(fetch, name, offer) || may_be_same_content(fetch, offer))
+            && !self.is_purged(&fetch.url, *name, &offer.metadata.url, offer.confirmed_age)
     }
 
     fn download_from_peer(
@@ -331,12 +335,13 @@ impl Fetcher {
         fetch: &FetchRequest,
         peer_key: KeyHash,
         source: PeerSource,
-        offer: Offer,
+        offer: PeerOffer,
     ) -> NewDownload {
-        let mut download = self.new_download(fetch, offer.described.head, offer.total, Source::Peer(Box::new(source)));
-        download.options.sources = ordered_sources(&self.handles().upstreams, &fetch.sources);
-        download.plan.digest = download.plan.digest.or(offer.described.digest);
-        download.plan.confirmed_at = Some(self.handles().clock.now().before(offer.confirmed_age));
+        let mut download =
+            self.new_download(fetch, offer.metadata.head, offer.total, DownloadSource::Peer(Box::new(source)));
+        download.options.sources = ordered_sources(&self.services().upstreams, &fetch.sources);
+        download.plan.digest = download.plan.digest.or(offer.metadata.digest);
+        download.plan.confirmed_at = Some(self.services().clock.now().earlier_by(offer.confirmed_age));
         NewDownload { object: offer.object, peer_key: Some(peer_key), ..download }
     }
 }
@@ -344,22 +349,22 @@ impl Fetcher {
 /// Returns whether a download is a peer's stored copy of metadata that may have changed upstream since.
 fn is_unconfirmed_metadata(fetch: &FetchRequest, download: &Download) -> bool {
     let may_be_outdated = fetch.expected.may_change() || fetch.force_revalidate && fetch.expected.digest().is_none();
-    fetch.expected.class != Class::Package && may_be_outdated && download.expected().is_some()
+    fetch.expected.class != Class::Package && may_be_outdated && download.expected_object().is_some()
 }
 
 /// Returns whether the offer is certainly the expected content, because it has the same key or the peer has verified
 /// the same digest.
-fn is_same(fetch: &FetchRequest, name: &KeyHash, offer: &Offer) -> bool {
-    *name == fetch.key || offer.described.digest.as_ref() == fetch.expected.digest()
+fn is_same_content(fetch: &FetchRequest, name: &KeyHash, offer: &PeerOffer) -> bool {
+    *name == fetch.key || offer.metadata.digest.as_ref() == fetch.expected.digest()
 }
 
 /// Returns whether a package offer is worth downloading and verifying. A peer that has not parsed the package index has
 /// no digest for it, or one of a different algorithm.
-fn may_be_same(fetch: &FetchRequest, offer: &Offer) -> bool {
+fn may_be_same_content(fetch: &FetchRequest, offer: &PeerOffer) -> bool {
     let kind = |digest: &Digest| digest.algorithm();
     fetch.expected.class == Class::Package
-        && offer.described.digest.as_ref().map(kind) != fetch.expected.digest().map(kind)
-        && offer.total.is_some_and(|total| Some(total) == fetch.expected.size() && total <= COMPARED_MAX)
+        && offer.metadata.digest.as_ref().map(kind) != fetch.expected.digest().map(kind)
+        && offer.total.is_some_and(|total| Some(total) == fetch.expected.size() && total <= COMPARED_BYTES_MAX)
 }
 
 /// Derives a version ID from upstream's validators, which is the same on all nodes. Returns `None` if there are no
@@ -383,35 +388,35 @@ pub(super) struct ClusterState {
     /// The expected object ID, if a peer has reported one.
     object: Option<ObjectId>,
     /// The hashes for verifying ranges that come from other peers.
-    list: Option<Arc<GroupList>>,
+    group_list: Option<Arc<GroupList>>,
     /// The current peer and those that have failed. They are not tried again.
     pub(super) peers: BTreeSet<NodeId>,
-    last: Option<NodeId>,
+    last_peer: Option<NodeId>,
     /// The peer that the download started with, and the key under which that peer has the content.
     first: Option<(NodeId, KeyHash)>,
 }
 
 impl ClusterState {
     pub(super) fn begin(
-        source: &Source,
+        source: &DownloadSource,
         lease: Option<DownloadLease>,
         object: Option<ObjectId>,
         peer_key: Option<KeyHash>,
     ) -> Self {
         let mut cluster = Self { download_lease: lease, object, ..Self::default() };
-        if let Source::Peer(peer) = source {
+        if let DownloadSource::Peer(peer) = source {
             cluster.peers.insert(peer.peer());
-            cluster.last = Some(peer.peer());
+            cluster.last_peer = Some(peer.peer());
             cluster.first = peer_key.map(|key| (peer.peer(), key));
-            cluster.list = peer.group_list().cloned();
+            cluster.group_list = peer.group_list().cloned();
         }
         cluster
     }
 
     /// Returns what is known about the object, which a peer's response must match.
-    fn known(&self) -> KnownContent {
-        match (&self.list, self.object) {
-            (Some(list), _) => KnownContent::List(list.clone()),
+    fn known_content(&self) -> KnownContent {
+        match (&self.group_list, self.object) {
+            (Some(list), _) => KnownContent::GroupList(list.clone()),
             (None, Some(object)) => KnownContent::Object(object),
             (None, None) => KnownContent::Nothing,
         }
@@ -422,11 +427,11 @@ impl Download {
     /// Returns the peer that supplies this download, if any.
     pub fn peer(&self) -> Option<NodeId> {
         let cluster = self.cluster.lock();
-        cluster.last.filter(|_| cluster.download_lease.is_none())
+        cluster.last_peer.filter(|_| cluster.download_lease.is_none())
     }
 
     /// Returns the expected object ID, if a peer that has the complete object has reported it.
-    pub fn expected(&self) -> Option<ObjectId> {
+    pub fn expected_object(&self) -> Option<ObjectId> {
         self.cluster.lock().object
     }
 
@@ -436,13 +441,13 @@ impl Download {
         if !self.plan().class.is_repository_content() {
             return None;
         }
-        let site = &self.fetcher.handles().site;
+        let site = &self.fetcher.services().site;
         // The holder of the download lease must not follow another node.
-        let follows = if self.cluster.lock().download_lease.is_some() { 0 } else { FOLLOWED_MAX };
-        let mut turns = SourceSelector { key: self.key(), known: candidates(site, [self.key()]), follows };
+        let follows = if self.cluster.lock().download_lease.is_some() { 0 } else { FOLLOWED_PEERS_MAX };
+        let mut turns = SourceSelector { key: self.key(), candidates: peer_candidates(site, [self.key()]), follows };
         loop {
-            let (last, is_known) = (self.cluster.lock().last, !turns.known.is_empty());
-            let candidate = match turns.next(site, last).await {
+            let (last, is_known) = (self.cluster.lock().last_peer, !turns.candidates.is_empty());
+            let candidate = match turns.next_source(site, last).await {
                 Ok(candidate) => candidate,
                 Err(lease) => {
                     let mut cluster = self.cluster.lock();
@@ -466,12 +471,12 @@ impl Download {
             if cluster.peers.len() >= PEERS_MAX || !cluster.peers.insert(candidate.peer) {
                 return None;
             }
-            cluster.last = Some(candidate.peer);
+            cluster.last_peer = Some(candidate.peer);
         }
         let (source, offer) = self.open_at_peer(candidate.peer, gap, candidate.timeout).await?;
         let mut cluster = self.cluster.lock();
         cluster.object = cluster.object.or(offer.object);
-        cluster.list = source.group_list().cloned().or(cluster.list.take());
+        cluster.group_list = source.group_list().cloned().or(cluster.group_list.take());
         Some(source)
     }
 
@@ -481,15 +486,15 @@ impl Download {
         peer: NodeId,
         part: &Range<u64>,
         timeout: Duration,
-    ) -> Option<(PeerSource, Offer)> {
+    ) -> Option<(PeerSource, PeerOffer)> {
         self.open_candidate(&PeerCandidate { timeout, ..PeerCandidate::named(peer, self.key_at(peer)) }, part).await
     }
 
-    async fn open_candidate(&self, candidate: &PeerCandidate, part: &Range<u64>) -> Option<(PeerSource, Offer)> {
-        let known = self.cluster.lock().known();
+    async fn open_candidate(&self, candidate: &PeerCandidate, part: &Range<u64>) -> Option<(PeerSource, PeerOffer)> {
+        let known = self.cluster.lock().known_content();
         let got = self
             .fetcher
-            .handles()
+            .services()
             .site
             .get(candidate.peer, &candidate.name, known, part.clone(), candidate.timeout)
             .await;
@@ -513,8 +518,9 @@ impl Download {
         }
         // Gossip may not have reported yet that the download's own peer has the content.
         let own = self.peer().map(|peer| PeerCandidate::named(peer, self.key_at(peer)));
-        for candidate in
-            own.into_iter().chain(candidates(&self.fetcher.handles().site, [self.key(), self.plan().url.key_hash()]))
+        for candidate in own
+            .into_iter()
+            .chain(peer_candidates(&self.fetcher.services().site, [self.key(), self.plan().url.key_hash()]))
         {
             if tried.len() < PEERS_MAX
                 && tried.insert(candidate.peer)
@@ -528,20 +534,20 @@ impl Download {
 
     /// Returns whether the offer is the same object, or has the same validators and length. Bytes from two versions
     /// must never be joined.
-    fn is_same_version(&self, offer: &Offer) -> bool {
-        match (self.expected(), offer.object) {
+    fn is_same_version(&self, offer: &PeerOffer) -> bool {
+        match (self.expected_object(), offer.object) {
             (Some(ours), Some(theirs)) => ours == theirs,
             _ => {
-                let (headers, digest) = (&offer.described.head.headers, offer.described.digest.as_ref());
+                let (headers, digest) = (&offer.metadata.head.headers, offer.metadata.digest.as_ref());
                 let theirs = Version { headers, total: offer.total, digest };
-                self.version().compare(theirs, false) == Comparison::Same && self.version().total == offer.total
+                self.version().compare(theirs, false) == VersionOrder::Same && self.version().total == offer.total
             }
         }
     }
 
     /// Returns the peers that have the complete object, starting with `first` and then best first.
-    pub(super) fn holders(&self, first: NodeId) -> Vec<protocol::Source> {
-        let mut holders = self.fetcher.handles().site.plan(&self.key()).sources;
+    pub(super) fn peer_sources(&self, first: NodeId) -> Vec<protocol::Source> {
+        let mut holders = self.fetcher.services().site.plan_fetch(&self.key()).sources;
         let known = holders.iter().find(|holder| holder.peer == first).copied();
         let first = known.unwrap_or(protocol::Source { peer: first, hedge_after: FIRST_BYTE_TIMEOUT / 2 });
         // Replication is not urgent, so it uses only one peer.
@@ -557,8 +563,8 @@ impl Download {
     /// Records that a range is about to be requested from `peer`, and returns what its response must match.
     pub(super) fn use_peer(&self, peer: NodeId) -> KnownContent {
         let mut cluster = self.cluster.lock();
-        cluster.last = Some(peer);
-        cluster.known()
+        cluster.last_peer = Some(peer);
+        cluster.known_content()
     }
 }
 

@@ -1,8 +1,8 @@
 //! The table of fetches that have no outcome yet, through which concurrent requests share one fetch.
 //!
-//! Every request gets a [`Waiter`]. The first also gets the [`Leader`], and must do the work and report the outcome.
-//! The work belongs to the node, so callers run it with [`crate::os::tasks::alongside`], which continues it when the
-//! client disconnects.
+//! Every request gets a [`FetchWaiter`]. The first also gets the [`FetchLeader`], and must do the work and report the
+//! outcome. The work belongs to the node, so callers run it with [`crate::os::tasks::run_alongside`], which continues
+//! it when the client disconnects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::{Caching, FetchOutcome, FetchRequest, Fetcher};
+use super::{CachingPolicy, FetchOutcome, FetchRequest, Fetcher};
 use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 
@@ -25,7 +25,7 @@ pub(super) struct PendingFetch {
 
 /// The duty to do the work of a fetch. Dropping it, as a panic does, removes the fetch from the table and fails its
 /// waiters.
-pub(crate) struct Leader {
+pub(crate) struct FetchLeader {
     fetcher: Fetcher,
     slot: KeyHash,
     fetch: Arc<FetchRequest>,
@@ -33,7 +33,7 @@ pub(crate) struct Leader {
 }
 
 /// One request's claim on the outcome of a fetch.
-pub(crate) struct Waiter {
+pub(crate) struct FetchWaiter {
     fetcher: Fetcher,
     fetch: Arc<FetchRequest>,
     outcome: watch::Receiver<Option<FetchOutcome>>,
@@ -44,49 +44,51 @@ pub(crate) struct Waiter {
 impl Fetcher {
     /// Joins the pending fetch or the download of the same content. If there is none, registers `fetch` and also
     /// returns its leader.
-    pub(crate) fn enter(&self, fetch: &FetchRequest) -> (Waiter, Option<Leader>) {
-        let mut table = self.handles().downloads.0.pending.lock();
+    pub(crate) fn join_or_lead(&self, fetch: &FetchRequest) -> (FetchWaiter, Option<FetchLeader>) {
+        let mut table = self.services().downloads.0.pending.lock();
         // A download enters its table before its fetch leaves this one, so no request misses both.
         if !table.contains_key(&fetch.key)
-            && let Some(download) = self.handles().downloads.join(&fetch.key)
+            && let Some(download) = self.services().downloads.join(&fetch.key)
         {
-            let (fetch, outcome) = (Arc::new(fetch.clone()), watch::channel(Some(FetchOutcome::Download(download))).1);
-            return (Waiter { fetcher: self.clone(), joined: Some(fetch.clone()), fetch, outcome }, None);
+            let (fetch, outcome) =
+                (Arc::new(fetch.clone()), watch::channel(Some(FetchOutcome::Downloading(download))).1);
+            return (FetchWaiter { fetcher: self.clone(), joined: Some(fetch.clone()), fetch, outcome }, None);
         }
-        self.enter_locked(&mut table, fetch.key, fetch)
+        self.join_or_lead_locked(&mut table, fetch.key, fetch)
     }
 
-    /// Like [`Self::enter`], but shares the fetch only with requests that use the same `slot`, and joins no download.
-    pub(crate) fn enter_as(&self, slot: KeyHash, fetch: &FetchRequest) -> (Waiter, Option<Leader>) {
-        self.enter_locked(&mut self.handles().downloads.0.pending.lock(), slot, fetch)
+    /// Like [`Self::join_or_lead`], but shares the fetch only with requests that use the same `slot`, and joins no
+    /// download.
+    pub(crate) fn join_or_lead_as(&self, slot: KeyHash, fetch: &FetchRequest) -> (FetchWaiter, Option<FetchLeader>) {
+        self.join_or_lead_locked(&mut self.services().downloads.0.pending.lock(), slot, fetch)
     }
 
-    fn enter_locked(
+    fn join_or_lead_locked(
         &self,
         table: &mut BTreeMap<KeyHash, PendingFetch>,
         slot: KeyHash,
         fetch: &FetchRequest,
-    ) -> (Waiter, Option<Leader>) {
+    ) -> (FetchWaiter, Option<FetchLeader>) {
         let (fetcher, fetch) = (self.clone(), Arc::new(fetch.clone()));
         if let Some(other) = table.get(&slot) {
             return (
-                Waiter { fetcher, fetch, outcome: other.outcome.clone(), joined: Some(other.fetch.clone()) },
+                FetchWaiter { fetcher, fetch, outcome: other.outcome.clone(), joined: Some(other.fetch.clone()) },
                 None,
             );
         }
         let (sender, outcome) = watch::channel(None);
         table.insert(slot, PendingFetch { fetch: fetch.clone(), outcome: outcome.clone() });
-        let leader = Leader { fetcher: fetcher.clone(), slot, fetch: fetch.clone(), sender };
-        (Waiter { fetcher, fetch, outcome, joined: None }, Some(leader))
+        let leader = FetchLeader { fetcher: fetcher.clone(), slot, fetch: fetch.clone(), sender };
+        (FetchWaiter { fetcher, fetch, outcome, joined: None }, Some(leader))
     }
 }
 
-impl Leader {
+impl FetchLeader {
     /// Returns the leader if the work is still needed. Another fetch may have stored the content between the caller's
-    /// lookup and the registration of this one; the waiters then get [`FetchOutcome::Completed`].
+    /// lookup and the registration of this one; the waiters then get [`FetchOutcome::AlreadyStored`].
     pub(crate) async fn if_needed(self) -> Option<Self> {
         if self.is_complete().await {
-            self.finish(FetchOutcome::Completed);
+            self.finish(FetchOutcome::AlreadyStored);
             return None;
         }
         Some(self)
@@ -103,53 +105,53 @@ impl Leader {
     async fn is_complete(&self) -> bool {
         let (fetcher, fetch) = (&self.fetcher, &self.fetch);
         match &fetch.caching {
-            Caching::Rfc9111(other) => {
-                let is_growing = fetcher.handles().downloads.has(&fetch.key);
-                let stored = fetcher.handles().store.lookup(fetch.key).await.unwrap_or_default();
+            CachingPolicy::Rfc9111(other) => {
+                let is_growing = fetcher.services().downloads.is_downloading(&fetch.key);
+                let stored = fetcher.services().store.lookup(fetch.key).await.unwrap_or_default();
                 is_growing || stored.is_some_and(|entry| Some(entry.confirmed_at()) > other.confirmed_at)
             }
-            Caching::Repository { checked_at, damaged } => {
+            CachingPolicy::Repository { checked_at, damaged } => {
                 // Metadata that must be signed is looked up by the code that checks the signature.
-                let needs_signature = fetcher.handles().options.keyring(&fetch.url).is_some();
+                let needs_signature = fetcher.services().options.keyring_for(&fetch.url).is_some();
                 if fetch.cached.is_some()
-                    || *checked_at == Some(fetcher.handles().store.publish_count())
+                    || *checked_at == Some(fetcher.services().store.publish_count())
                     || needs_signature
                 {
                     return false;
                 }
-                let found = fetcher.handles().find(&fetch.url, &fetch.expected).await;
+                let found = fetcher.services().find_stored(&fetch.url, &fetch.expected).await;
                 found.is_some_and(|entry| Some(entry.object) != *damaged)
             }
         }
     }
 }
 
-impl Drop for Leader {
+impl Drop for FetchLeader {
     fn drop(&mut self) {
-        self.fetcher.handles().downloads.0.pending.lock().remove(&self.slot);
+        self.fetcher.services().downloads.0.pending.lock().remove(&self.slot);
     }
 }
 
-impl Waiter {
+impl FetchWaiter {
     /// Returns the outcome for a request for repository content, and whether it came from another request's fetch. A
     /// request that has an older version gets [`FetchOutcome::Stale`] after five seconds.
-    pub(crate) async fn outcome(self) -> (FetchOutcome, bool) {
+    pub(crate) async fn wait_for_outcome(self) -> (FetchOutcome, bool) {
         let (fetcher, fetch, has_joined) = (self.fetcher.clone(), self.fetch.clone(), self.joined.is_some());
         if fetch.cached.is_some() {
-            let fetched = tokio::time::timeout(STALE_AFTER, self.unbounded()).await.unwrap_or_else(|_| {
+            let fetched = tokio::time::timeout(STALE_AFTER, self.wait_without_timeout()).await.unwrap_or_else(|_| {
                 let waited_ms = u64::try_from(STALE_AFTER.as_millis()).unwrap_or(u64::MAX);
                 FetchOutcome::Stale(Fault::new(Cause::NoResponse { host: fetch.url.host().into(), waited_ms }))
             });
             return (fetched, has_joined);
         }
         if self.joined.as_ref().is_some_and(|joined| fetcher.has_other_source(&fetch, joined)) {
-            return fetcher.joined_or_own(&fetch, self.unbounded()).await;
+            return fetcher.wait_or_use_own_sources(&fetch, self.wait_without_timeout()).await;
         }
-        (self.unbounded().await, has_joined)
+        (self.wait_without_timeout().await, has_joined)
     }
 
     /// Waits for the leader's outcome, however long that takes.
-    pub(crate) async fn unbounded(mut self) -> FetchOutcome {
+    pub(crate) async fn wait_without_timeout(mut self) -> FetchOutcome {
         let fetched = self.outcome.wait_for(Option::is_some).await.ok().and_then(|fetched| fetched.clone());
         fetched.unwrap_or_else(|| FetchOutcome::Failed(Fault::internal("the upstream request failed")))
     }

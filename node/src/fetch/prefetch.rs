@@ -9,17 +9,17 @@ use crate::content::{KeyHash, Url};
 use crate::fault::Fault;
 use crate::repository::ExpectedChecksum;
 use crate::rules::packages;
-use crate::store::{Entry, ObjectPlan, Store, blocking};
+use crate::store::{Entry, ObjectPlan, Store, run_blocking};
 
 /// Size of the read buffer for an import, in bytes.
-const IMPORT_PIECE: usize = 1024 * 1024;
+const IMPORT_CHUNK_BYTES: usize = 1024 * 1024;
 
 impl Fetcher {
     /// Returns whether any node in the site has the content that a repository lists at `url`.
     pub async fn is_cached_in_site(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> bool {
-        let (key, expected) = self.handles().options.resolve_url(url, checksum);
-        self.handles().find(&key, &expected).await.is_some()
-            || self.handles().site.copies_elsewhere(&expected.key(&key)) > 0
+        let (key, expected) = self.services().options.resolve_url(url, checksum);
+        self.services().find_stored(&key, &expected).await.is_some()
+            || self.services().site.copies_elsewhere(&expected.key(&key)) > 0
     }
 
     /// Prefetches the content that a repository lists at `url` into this node's cache.
@@ -32,24 +32,29 @@ impl Fetcher {
         checksum: Option<&ExpectedChecksum>,
         throttle: &Arc<PrefetchThrottle>,
     ) -> Result<(), Fault> {
-        let (_, expected) = self.handles().options.resolve_url(url, checksum);
+        let (_, expected) = self.services().options.resolve_url(url, checksum);
         let fetch =
-            FetchRequest::for_prefetch(self.handles().options.repos.resolve(url), expected, Duration::ZERO, throttle);
+            FetchRequest::for_prefetch(self.services().options.repos.resolve(url), expected, Duration::ZERO, throttle);
         match self.fetch(fetch).await.0 {
-            FetchOutcome::Download(download) => {
-                download.stored().await.map(|_| ()).ok_or_else(|| Fault::internal("the download was interrupted"))
-            }
+            FetchOutcome::Downloading(download) => download
+                .wait_until_stored()
+                .await
+                .map(|_| ())
+                .ok_or_else(|| Fault::internal("the download was interrupted")),
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => Err(fault),
-            FetchOutcome::Small(response) => Err(Fault::status(url.authority(), response.status, &response.headers)),
+            FetchOutcome::SmallResponse(response) => {
+                Err(Fault::status(url.authority(), response.status, &response.headers))
+            }
             FetchOutcome::Unshared(..) => {
                 Err(Fault::internal("the upstream response cannot be stored in a shared cache"))
             }
-            FetchOutcome::NextRoot(_) => {
+            FetchOutcome::NewTopLevel(_) => {
                 Err(Fault::internal("top-level metadata cannot be fetched separately from the files that it lists"))
             }
-            FetchOutcome::Revalidated | FetchOutcome::Completed | FetchOutcome::Older | FetchOutcome::Replaced(_) => {
-                Ok(())
-            }
+            FetchOutcome::Revalidated
+            | FetchOutcome::AlreadyStored
+            | FetchOutcome::UpstreamOlder
+            | FetchOutcome::Replaced(_) => Ok(()),
         }
     }
 
@@ -63,18 +68,18 @@ impl Fetcher {
         checksum: &ExpectedChecksum,
         file: impl Read + Send + 'static,
     ) -> Result<(), Fault> {
-        let (key, expected) = self.handles().options.resolve_url(url, Some(checksum));
+        let (key, expected) = self.services().options.resolve_url(url, Some(checksum));
         // Use a temporary key, because a download of the same content may be in progress.
         let own_key = KeyHash::of(format!("import {key}").as_bytes());
-        let head = packages::stored_head(&http::HeaderMap::new(), self.handles().clock.now());
+        let head = packages::stored_head(&http::HeaderMap::new(), self.services().clock.now());
         let plan = ObjectPlan::new(key.clone(), own_key, expected.class, head, checksum.size);
         let plan = ObjectPlan { digest: Some(checksum.digest.clone()), ..plan };
-        let entry = store_file(&self.handles().store, plan, file).await?;
-        let linked = self.handles().store.link(&entry, key.key_hash(), key).await;
-        let _ = self.handles().store.remove(entry.key).await;
+        let entry = store_file(&self.services().store, plan, file).await?;
+        let linked = self.services().store.link(&entry, key.key_hash(), key).await;
+        let _ = self.services().store.remove(entry.key).await;
         let linked =
             linked.ok_or_else(|| Fault::internal("the imported file was removed from the cache during the import"))?;
-        self.handles().store.link_url_and_digest(&linked).await;
+        self.services().store.link_url_and_digest(&linked).await;
         Ok(())
     }
 }
@@ -89,24 +94,24 @@ pub(crate) async fn store_file(
     mut file: impl Read + Send + 'static,
 ) -> Result<Arc<Entry>, Fault> {
     let store = store.clone();
-    blocking("import", move || {
-        let growing = store.begin(plan)?;
+    run_blocking("import", move || {
+        let partial = store.begin_object(plan)?;
         let stored = (|| {
-            let mut piece = vec![0; IMPORT_PIECE];
+            let mut piece = vec![0; IMPORT_CHUNK_BYTES];
             let mut at = 0;
             loop {
                 let read = file.read(&mut piece).map_err(|error| Fault::disk("the file", &error))?;
-                if read == 0 || at >= growing.plan().total.unwrap_or(u64::MAX) {
+                if read == 0 || at >= partial.plan().total.unwrap_or(u64::MAX) {
                     break;
                 }
-                growing.write_at(at, &piece[..read])?;
+                partial.write_at(at, &piece[..read])?;
                 at += read as u64;
             }
-            growing.hash_available()?;
-            growing.seal(at)?;
-            growing.publish()
+            partial.hash_available()?;
+            partial.seal(at)?;
+            partial.publish()
         })();
-        stored.inspect_err(|_| growing.discard())
+        stored.inspect_err(|_| partial.discard())
     })
     .await
 }

@@ -12,11 +12,11 @@ use std::time::Duration;
 use futures_util::FutureExt;
 
 use super::download::StartFailure;
-use super::gaps::side_requests;
+use super::gaps::run_extra_range_requests;
 use super::hasher::Hasher;
 use super::multi_source::MultiSource;
 use super::transfer::{Transfer, gap_request, request_gap};
-use super::{Download, Fetcher, NewDownload, Source};
+use super::{Download, DownloadSource, Fetcher, NewDownload};
 use crate::fault::{Cause, ErrorSource, Fault, Retry};
 use crate::os::tasks;
 use crate::rules::resume::BodyPosition;
@@ -40,35 +40,35 @@ impl Fetcher {
     /// Starts a download. Bytes that arrived with the response headers are handled on this thread, so that the client
     /// gets them immediately. If the cache cannot accept the content, returns the error with the response, which can
     /// then be passed through.
-    pub fn start(&self, new_download: NewDownload) -> Result<Arc<Download>, StartFailure> {
+    pub fn start_download(&self, new_download: NewDownload) -> Result<Arc<Download>, StartFailure> {
         // Starting does not block if the first chunk of a new download stays in memory and nothing has to be evicted.
-        let is_new = new_download.resumed.is_none() && matches!(new_download.source, Source::Upstream(_));
+        let is_new = new_download.resumed.is_none() && matches!(new_download.source, DownloadSource::Upstream(_));
         let waits_for_no_disk =
-            is_new && new_download.plan.total.is_some_and(|total| self.handles().store.is_ready_for(total));
+            is_new && new_download.plan.total.is_some_and(|total| self.services().store.is_ready_for(total));
         let begin = || {
             let url = new_download.plan.url.clone();
             // Log only at info level, because the store reports a disk failure itself.
-            let begun = Download::begin(self, new_download);
+            let begun = Download::start(self, new_download);
             let (download, source) = begun.inspect_err(|(fault, _)| tracing::info!(%url, %fault, "not cached"))?;
-            let mut running = run(download.clone(), source).boxed();
+            let mut running = run_download(download.clone(), source).boxed();
             let outcome = running.as_mut().now_or_never();
             Ok((download, running, outcome))
         };
-        let (download, running, outcome) = if waits_for_no_disk { begin() } else { tasks::in_place(begin) }?;
+        let (download, running, outcome) = if waits_for_no_disk { begin() } else { tasks::block_in_place(begin) }?;
         let begun = download.clone();
         tasks::spawn("download", async move {
             let outcome = match outcome {
                 Some(outcome) => outcome,
                 None => {
                     // If only the headers have arrived, there is nothing to send to the client first.
-                    if download.growing.present_bytes() > 0 {
+                    if download.partial.present_bytes() > 0 {
                         tokio::time::sleep(HEAD_START).await;
                     }
-                    let side = tasks::spawn("side requests", side_requests(download.clone()));
+                    let side = tasks::spawn("side requests", run_extra_range_requests(download.clone()));
                     let outcome = match download.is_complete() {
                         // Only the disk write remains, so use the bounded thread pool.
                         true => download.fetcher.0.commits.run("landing", running).await,
-                        false => tasks::on_own_thread("download", running).await.ok(),
+                        false => tasks::run_on_own_thread("download", running).await.ok(),
                     };
                     side.abort();
                     outcome.unwrap_or_else(|| Err(Fault::internal("a download was interrupted")))
@@ -81,16 +81,16 @@ impl Fetcher {
                     false => tracing::debug!(%url, %fault, "an uncached response ended early"),
                 }
             }
-            download.end(outcome).await;
+            download.finish(outcome).await;
         });
         Ok(begun)
     }
 }
 
 /// Runs the download until it is committed or the node shuts down. A panic fails only this download.
-async fn run(download: Arc<Download>, source: Source) -> Result<Arc<Entry>, Fault> {
-    let downloads = &download.fetcher.handles().downloads;
-    let outcome = AssertUnwindSafe(downloads.unless_stopping(&download, fetch(&download, source)));
+async fn run_download(download: Arc<Download>, source: DownloadSource) -> Result<Arc<Entry>, Fault> {
+    let downloads = &download.fetcher.services().downloads;
+    let outcome = AssertUnwindSafe(downloads.unless_stopping(&download, fetch_and_commit(&download, source)));
     match outcome.catch_unwind().await {
         Ok(Some(outcome)) => outcome,
         Ok(None) => Err(Fault::internal("the node is shutting down")),
@@ -98,59 +98,59 @@ async fn run(download: Arc<Download>, source: Source) -> Result<Arc<Entry>, Faul
     }
 }
 
-async fn fetch(download: &Arc<Download>, source: Source) -> Result<Arc<Entry>, Fault> {
-    let mut attempts = Attempts::default();
-    let from = download.growing.present_until(0);
+async fn fetch_and_commit(download: &Arc<Download>, source: DownloadSource) -> Result<Arc<Entry>, Fault> {
+    let mut attempts = RetryState::default();
+    let from = download.partial.present_until(0);
     let mut transfer = Transfer { source, part: BodyPosition { at: from, total: None }, compare_until: from };
     loop {
         let mut hasher = Hasher::new(download);
-        let total = receive(download, &mut hasher, transfer, &mut attempts).await?;
-        let fault = match commit(download, hasher, total).await {
+        let total = receive_with_retries(download, &mut hasher, transfer, &mut attempts).await?;
+        let fault = match commit_download(download, hasher, total).await {
             Err(fault) if matches!(fault.cause, Cause::WrongDigest { .. }) => fault,
             completed => return completed,
         };
         let url = download.options.sources.get(attempts.source);
         if let Some(url) = url.filter(|_| download.peer().is_none()) {
             tracing::warn!(url = %download.plan().url, source = %url, %fault, "a server sent wrong bytes; other servers will be tried first");
-            download.fetcher.handles().upstreams.distrust(url, &fault);
+            download.fetcher.services().upstreams.distrust(url, &fault);
         }
         // Restart at the next source only if no reader has received bytes, because versions must not be mixed.
         attempts.source += 1;
         if attempts.source >= download.options.sources.len() || !download.restart() {
             return Err(fault);
         }
-        let gap = 0..download.growing.total().unwrap_or(u64::MAX);
+        let gap = 0..download.partial.total().unwrap_or(u64::MAX);
         transfer = request_gap(download, gap, attempts.source).await?;
     }
 }
 
 /// Receives all missing bytes, changing sources as needed, and returns the total length.
-async fn receive(
+async fn receive_with_retries(
     download: &Download,
     hasher: &mut Hasher,
     mut transfer: Transfer,
-    attempts: &mut Attempts,
+    attempts: &mut RetryState,
 ) -> Result<u64, Fault> {
     loop {
-        let had = download.growing.present_bytes();
+        let had = download.partial.present_bytes();
         let ended = match transfer.source {
             // The object's hashes are known, so ranges can come from several peers.
-            Source::Peer(peer) if peer.group_list().is_some() => {
+            DownloadSource::Peer(peer) if peer.group_list().is_some() => {
                 MultiSource::new(download, *peer).run(hasher).await.map(|()| None)
             }
             _ => transfer.run(download, hasher).await,
         };
-        if download.growing.present_bytes() > had {
-            *attempts = Attempts { source: attempts.source, ..Attempts::default() };
+        if download.partial.present_bytes() > had {
+            *attempts = RetryState { source: attempts.source, ..RetryState::default() };
         }
         match ended {
             Ok(Some(total)) => return Ok(total),
-            Ok(None) if download.growing.present_bytes() == had && !download.is_complete() => {
-                let (host, detail) = (Hierarchy::address(&download.source()).into(), "no new data arrived".into());
-                attempts.after(download, Fault::new(Cause::Truncated { host, detail })).await?;
+            Ok(None) if download.partial.present_bytes() == had && !download.is_complete() => {
+                let (host, detail) = (Hierarchy::address(&download.source_name()).into(), "no new data arrived".into());
+                attempts.wait_before_retry(download, Fault::new(Cause::Truncated { host, detail })).await?;
             }
             Ok(None) => {}
-            Err(fault) => attempts.after(download, fault).await?,
+            Err(fault) => attempts.wait_before_retry(download, fault).await?,
         }
         match next_transfer(download, attempts).await? {
             ControlFlow::Continue(next) => transfer = next,
@@ -160,12 +160,12 @@ async fn receive(
 }
 
 /// Opens a transfer for the next gap, or returns the total length if no bytes are missing.
-async fn next_transfer(download: &Download, attempts: &mut Attempts) -> Result<ControlFlow<u64, Transfer>, Fault> {
+async fn next_transfer(download: &Download, attempts: &mut RetryState) -> Result<ControlFlow<u64, Transfer>, Fault> {
     loop {
-        let total = download.growing.total();
+        let total = download.partial.total();
         let gap = match total {
-            Some(_) => download.free_gaps().into_iter().next(),
-            None => Some(download.growing.present_until(0)..u64::MAX),
+            Some(_) => download.unassigned_gaps().into_iter().next(),
+            None => Some(download.partial.present_until(0)..u64::MAX),
         };
         if let (Some(total), None) = (total, &gap)
             && download.is_complete()
@@ -175,35 +175,35 @@ async fn next_transfer(download: &Download, attempts: &mut Attempts) -> Result<C
         // Wait if side requests are fetching all missing bytes, or the bytes before the gap that the response will be
         // compared with.
         let compared = |gap: &Range<u64>| gap_request(download, gap, attempts.source).from..gap.start;
-        let Some(gap) = gap.filter(|gap| download.growing.missing(compared(gap)).is_none()) else {
+        let Some(gap) = gap.filter(|gap| download.partial.first_missing_range(compared(gap)).is_none()) else {
             download.wait_for_update().await;
             continue;
         };
         match request_gap(download, gap, attempts.source).await {
             Ok(transfer) => return Ok(ControlFlow::Continue(transfer)),
-            Err(fault) => attempts.after(download, fault).await?,
+            Err(fault) => attempts.wait_before_retry(download, fault).await?,
         }
     }
 }
 
 /// Verifies a complete download and commits it to the cache.
-async fn commit(download: &Arc<Download>, hasher: Hasher, total: u64) -> Result<Arc<Entry>, Fault> {
+async fn commit_download(download: &Arc<Download>, hasher: Hasher, total: u64) -> Result<Arc<Entry>, Fault> {
     hasher.finish().await?;
-    let object = download.growing.seal(total).map_err(|mut fault| {
+    let object = download.partial.seal(total).map_err(|mut fault| {
         if let Cause::WrongDigest { host, .. } = &mut fault.cause {
-            *host = Hierarchy::address(&download.source()).into();
+            *host = Hierarchy::address(&download.source_name()).into();
         }
         fault
     })?;
-    if download.expected().is_some_and(|expected| expected != object) {
-        return Err(Fault::new(Cause::Changed { host: Hierarchy::address(&download.source()).into() }));
+    if download.expected_object().is_some_and(|expected| expected != object) {
+        return Err(Fault::new(Cause::Changed { host: Hierarchy::address(&download.source_name()).into() }));
     }
-    download.growing.publish()
+    download.partial.publish()
 }
 
 /// The retry state of a download, which determines the next source and the backoff.
 #[derive(Debug, Default)]
-struct Attempts {
+struct RetryState {
     source: usize,
     without_progress: u32,
     unreachable: u32,
@@ -211,18 +211,18 @@ struct Attempts {
     waited: Duration,
 }
 
-impl Attempts {
+impl RetryState {
     /// Chooses the next source after a failure and waits for the backoff. Returns `fault` if the download should give
     /// up.
-    async fn after(&mut self, download: &Download, fault: Fault) -> Result<(), Fault> {
+    async fn wait_before_retry(&mut self, download: &Download, fault: Fault) -> Result<(), Fault> {
         tracing::info!(url = %download.plan().url, %fault, "a source failed");
-        let delay = self.delay(&fault, download.options.sources.len()).ok_or(fault)?;
+        let delay = self.retry_delay(&fault, download.options.sources.len()).ok_or(fault)?;
         tokio::time::sleep(delay).await;
         self.waited += delay;
         Ok(())
     }
 
-    fn delay(&mut self, fault: &Fault, sources: usize) -> Option<Duration> {
+    fn retry_delay(&mut self, fault: &Fault, sources: usize) -> Option<Duration> {
         // A peer's failure says nothing about other peers or upstream, so continue without a delay.
         if fault.error_source == ErrorSource::Peer {
             self.peers += 1;

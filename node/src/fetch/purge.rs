@@ -25,16 +25,16 @@ impl Fetcher {
     }
 
     /// Purges content that upstream has deleted or changed from all nodes, including this one.
-    pub(crate) async fn purge_in_site(&self, what: PurgeTarget) {
-        let _ = self.purge_locally(&what, Duration::ZERO, message::PurgeCause::Gone).await;
-        self.handles().site.announce_gone(what);
+    pub(crate) async fn purge_in_site(&self, target: PurgeTarget) {
+        let _ = self.purge_locally(&target, Duration::ZERO, message::PurgeCause::Gone).await;
+        self.services().site.announce_gone(target);
     }
 
     /// Returns whether a peer's copy, last revalidated `age` ago, is covered by a later purge order.
     pub(super) fn is_purged(&self, url: &Url, name: KeyHash, theirs: &Url, age: Duration) -> bool {
-        match self.handles().site.is_purged(&[name, url.key_hash()], theirs.as_str(), age) {
+        match self.services().site.is_purged(&[name, url.key_hash()], theirs.as_str(), age) {
             Some(message::PurgeCause::Purged) => true,
-            Some(message::PurgeCause::Gone) => !self.handles().options.generations.is_listed(url),
+            Some(message::PurgeCause::Gone) => !self.services().options.generations.is_listed(url),
             None => false,
         }
     }
@@ -45,35 +45,35 @@ impl Fetcher {
     /// Fails if the cache cannot be read or updated.
     pub(crate) async fn purge_locally(
         &self,
-        what: &PurgeTarget,
+        target: &PurgeTarget,
         age: Duration,
         cause: message::PurgeCause,
     ) -> Result<u64, Fault> {
-        let until = self.handles().clock.now().before(age);
-        let generations = self.handles().options.generations.clone();
+        let until = self.services().clock.now().earlier_by(age);
+        let generations = self.services().options.generations.clone();
         let goes = move |entry: &Entry| {
             entry.confirmed_at() <= until
                 && (cause == message::PurgeCause::Purged || !generations.is_listed(&entry.url))
         };
-        match what {
+        match target {
             PurgeTarget::Keys(keys) => {
                 let mut keys: Vec<_> = keys.iter().map(|key| KeyHash(key.0)).collect();
                 if cause == message::PurgeCause::Purged {
                     // An operator's purge applies to the content under all its URLs. In contrast, a file that one
                     // mirror has deleted may still exist on another.
-                    keys = self.handles().store.with_linked_keys(keys).await?.into_iter().collect();
+                    keys = self.services().store.with_linked_keys(keys).await?.into_iter().collect();
                     // Running downloads of the content must not be cached either. Their readers can still finish.
-                    keys.iter().for_each(|key| self.handles().downloads.detach(key));
+                    keys.iter().for_each(|key| self.services().downloads.detach(key));
                 }
                 // Count the object once, however many keys it had.
-                self.handles().store.remove_where(keys, goes).await.map(|removed| removed.min(1))
+                self.services().store.remove_where(keys, goes).await.map(|removed| removed.min(1))
             }
             PurgeTarget::Below(prefix) => {
                 let Ok(prefix) = std::str::from_utf8(prefix) else { return Ok(0) };
                 if cause == message::PurgeCause::Purged {
-                    self.handles().downloads.detach_prefix(prefix);
+                    self.services().downloads.detach_prefix(prefix);
                 }
-                self.handles().store.remove_prefix(prefix.to_owned(), goes).await
+                self.services().store.remove_prefix(prefix.to_owned(), goes).await
             }
         }
     }

@@ -9,14 +9,14 @@ use bytes::Bytes;
 
 use super::own_sources::{UNRELATED_SOURCE_TIMEOUT, own_sources_after};
 use super::relay::Relay;
-use super::{Download, HELD_BACK_BYTES, Source};
+use super::{Download, DownloadSource, HELD_BACK_BYTES};
 use crate::content::Url;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::mapping::Mapping;
-use crate::store::blocking;
+use crate::store::run_blocking;
 
 /// A cursor over the content of a download. Dropping it tells the download that this reader has left.
-pub struct Reader {
+pub struct DownloadReader {
     pub download: Arc<Download>,
     /// The stream that replaces the download's file once the download cannot serve this reader.
     relay: Option<Box<Relay>>,
@@ -32,7 +32,7 @@ struct OwnSources {
     timeout: Duration,
 }
 
-impl Reader {
+impl DownloadReader {
     pub(super) fn new(download: Arc<Download>) -> Self {
         download.readers.fetch_add(1, Ordering::Relaxed);
         download.had_readers.store(true, Ordering::Relaxed);
@@ -41,9 +41,9 @@ impl Reader {
         Self { download, relay: None, own_sources: None, accepts_mismatch: false }
     }
 
-    pub(super) fn of_response(download: Arc<Download>, source: Source) -> Self {
+    pub(super) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
         let mut reader = Self::new(download.clone());
-        reader.relay = Some(Box::new(Relay::of_response(download, source)));
+        reader.relay = Some(Box::new(Relay::from_response(download, source)));
         reader
     }
 
@@ -53,7 +53,7 @@ impl Reader {
         let download = &self.download;
         let timeout = match urls.first().filter(|_| download.plan().is_exact()) {
             Some(url) if !download.options.sources.contains(url) => UNRELATED_SOURCE_TIMEOUT,
-            Some(url) if download.peer().is_some() && download.expected().is_none() => own_sources_after(url),
+            Some(url) if download.peer().is_some() && download.expected_object().is_none() => own_sources_after(url),
             _ => return self,
         };
         self.own_sources = Some(OwnSources { urls: urls.to_vec(), timeout });
@@ -72,11 +72,11 @@ impl Reader {
 
     /// Returns the memory mapping that the bytes from this reader may point into.
     pub fn mapping(&self) -> Option<&Arc<Mapping>> {
-        self.download.growing.mapping()
+        self.download.partial.mapping()
     }
 
     /// Returns the bytes at the start of `range` that are available without waiting, or `None` if there are none.
-    pub fn ready(&self, range: Range<u64>) -> Option<Bytes> {
+    pub fn ready_bytes(&self, range: Range<u64>) -> Option<Bytes> {
         if self.relay.is_some() {
             return None;
         }
@@ -84,15 +84,15 @@ impl Reader {
         if end <= range.start {
             return None;
         }
-        self.download.growing.ready_bytes(range.start..end)
+        self.download.partial.ready_bytes(range.start..end)
     }
 
     /// Waits for the next bytes of `range`. Returns `None` at the end of the content.
-    pub async fn next(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+    pub async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         self.next_bytes(range, false).await
     }
 
-    /// Like `next`, for a caller that reads the bytes itself instead of passing them to `sendfile`.
+    /// Like `next_chunk`, for a caller that reads the bytes itself instead of passing them to `sendfile`.
     pub async fn next_in_memory(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         self.next_bytes(range, true).await
     }
@@ -101,36 +101,36 @@ impl Reader {
         // A relay only moves forward, but a client may request ranges in any order.
         self.relay.take_if(|relay| range.start < relay.position());
         if let Some(relay) = &mut self.relay {
-            return relay.next(range).await;
+            return relay.next_chunk(range).await;
         }
         let (download, own) = (&self.download, self.own_sources.as_ref());
         let relay = tokio::select! {
             biased;
-            arrived = arrived(download, range.clone(), is_to_be_touched) => match arrived {
+            arrived = read_available(download, range.clone(), is_to_be_touched) => match arrived {
                 Ok(bytes) => return Ok(bytes),
                 Err(fault) if self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) => {
                     // Wrong bytes from a mirror that the client did not name must not reach it.
                     if download.has_changed_source.load(Ordering::Relaxed) {
                         let relay = Box::pin(relay_unchecked(download, range.start, fault)).await?;
-                        return self.relay.insert(Box::new(relay)).next(range).await;
+                        return self.relay.insert(Box::new(relay)).next_chunk(range).await;
                     }
-                    let rest = range.start..download.growing.present_until(range.start).min(range.end);
-                    return if rest.is_empty() { Ok(None) } else { read(download, rest, is_to_be_touched).await.map(Some) };
+                    let rest = range.start..download.partial.present_until(range.start).min(range.end);
+                    return if rest.is_empty() { Ok(None) } else { wait_and_read(download, rest, is_to_be_touched).await.map(Some) };
                 }
                 Err(fault) => Box::pin(relay_after_failure(download, own, range.start, fault)).await?,
             },
             relay = relay_after_stall(download, own, range.start) => relay,
         };
-        self.relay.insert(Box::new(relay)).next(range).await
+        self.relay.insert(Box::new(relay)).next_chunk(range).await
     }
 
     /// Like `next_in_memory`, but never falls back to a relay if the download fails or stalls.
-    pub async fn arrived(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
-        arrived(&self.download, range, true).await
+    pub async fn read_available(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+        read_available(&self.download, range, true).await
     }
 }
 
-impl Drop for Reader {
+impl Drop for DownloadReader {
     fn drop(&mut self) {
         self.download.readers.fetch_sub(1, Ordering::Relaxed);
         self.download.updates.notify_waiters();
@@ -142,7 +142,11 @@ pub(crate) fn is_store_failure(fault: &Fault) -> bool {
     fault.error_source == ErrorSource::Disk || matches!(fault.cause, Cause::TooLarge { .. })
 }
 
-async fn arrived(download: &Download, range: Range<u64>, is_to_be_touched: bool) -> Result<Option<Bytes>, Fault> {
+async fn read_available(
+    download: &Download,
+    range: Range<u64>,
+    is_to_be_touched: bool,
+) -> Result<Option<Bytes>, Fault> {
     let end = download.wait_until(|| {
         let outcome = download.outcome.get();
         let end = download.readable_until(range.start);
@@ -156,18 +160,18 @@ async fn arrived(download: &Download, range: Range<u64>, is_to_be_touched: bool)
         }
     });
     match end.await? {
-        Some(end) => read(download, range.start..end.min(range.end), is_to_be_touched).await.map(Some),
+        Some(end) => wait_and_read(download, range.start..end.min(range.end), is_to_be_touched).await.map(Some),
         None => Ok(None),
     }
 }
 
-async fn read(download: &Download, range: Range<u64>, is_to_be_touched: bool) -> Result<Bytes, Fault> {
-    let growing = download.growing.clone();
-    let at_hand = if is_to_be_touched { growing.in_memory(range.clone()) } else { growing.ready_bytes(range.clone()) };
+async fn wait_and_read(download: &Download, range: Range<u64>, is_to_be_touched: bool) -> Result<Bytes, Fault> {
+    let partial = download.partial.clone();
+    let at_hand = if is_to_be_touched { partial.in_memory(range.clone()) } else { partial.ready_bytes(range.clone()) };
     if let Some(bytes) = at_hand {
         return Ok(bytes);
     }
-    blocking("read a growing file", move || growing.bytes(range)).await
+    run_blocking("read a growing file", move || partial.read_bytes(range)).await
 }
 
 /// Returns a relay for the rest of a download that has ended with `fault`, or the fault if a relay cannot help.
@@ -178,7 +182,7 @@ async fn relay_after_failure(
     mut fault: Fault,
 ) -> Result<Relay, Fault> {
     if is_store_failure(&fault) {
-        match Relay::around_store(download, from, fault).await {
+        match Relay::bypassing_store(download, from, fault).await {
             Ok(relay) => return Ok(relay),
             Err(next) => fault = next,
         }
@@ -195,8 +199,8 @@ async fn relay_after_failure(
 async fn relay_after_stall(download: &Arc<Download>, own: Option<&OwnSources>, from: u64) -> Relay {
     if let Some(own) = own {
         loop {
-            let before = download.growing.present_bytes();
-            let progress = download.wait_until(|| (download.growing.present_bytes() != before).then_some(()));
+            let before = download.partial.present_bytes();
+            let progress = download.wait_until(|| (download.partial.present_bytes() != before).then_some(()));
             if tokio::time::timeout(own.timeout, progress).await.is_err() && !download.is_complete() {
                 break;
             }
@@ -212,7 +216,7 @@ async fn relay_after_stall(download: &Arc<Download>, own: Option<&OwnSources>, f
 /// Returns a relay from the download's first source that does not check the digest. Returns `fault` if the reader may
 /// already have received bytes of the download.
 async fn relay_unchecked(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Relay, Fault> {
-    if from > 0 && download.growing.total().is_none_or(|total| total > HELD_BACK_BYTES) {
+    if from > 0 && download.partial.total().is_none_or(|total| total > HELD_BACK_BYTES) {
         return Err(fault);
     }
     let first = download.options.sources.get(..1).unwrap_or_default();

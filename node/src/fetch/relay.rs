@@ -13,20 +13,20 @@ use bytes::{Buf, Bytes};
 use imirror_protocol::NodeId;
 
 use super::own_sources::own_sources_after;
-use super::{Download, Source};
+use super::{Download, DownloadSource};
 use crate::content::{Digest, Url};
 use crate::family::classify;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 use crate::rules::{Version, resume};
-use crate::store::{DigestHasher, PartialObject, blocking};
+use crate::store::{DigestHasher, PartialObject, run_blocking};
 use crate::telemetry::Hierarchy;
 
 /// Minimum number of upstream requests that may deliver nothing, in a row, before the relay gives up.
 const ATTEMPTS_MIN: usize = 2;
 
 /// Bytes of a download's file that are read back at a time.
-const READ_BACK_PIECE: u64 = 1024 * 1024;
+const READ_BACK_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// A forward-only stream of the version that a [`Download`] describes.
 pub(super) struct Relay {
@@ -36,7 +36,7 @@ pub(super) struct Relay {
     upstreams: Vec<Url>,
     /// Upstream requests since the last new byte.
     attempts: usize,
-    connection: Option<Connection>,
+    connection: Option<RelayConnection>,
     /// Bytes that have been received but not yet read.
     buffer: Bytes,
     /// Offset of the first byte of `buffer`.
@@ -49,8 +49,8 @@ pub(super) struct Relay {
 }
 
 /// An open response from a peer or from upstream.
-struct Connection {
-    source: Source,
+struct RelayConnection {
+    source: DownloadSource,
     /// The requested URL, if the source is upstream.
     url: Option<Url>,
     /// Offset of the next byte. It is before the relay's position if the server has ignored `Range`.
@@ -59,9 +59,9 @@ struct Connection {
 
 impl Relay {
     /// Relays an upstream response whose body has not been read yet.
-    pub(super) fn of_response(download: Arc<Download>, source: Source) -> Self {
+    pub(super) fn from_response(download: Arc<Download>, source: DownloadSource) -> Self {
         let upstreams = download.options.sources.clone();
-        let connection = Connection { source, url: upstreams.first().cloned(), offset: 0 };
+        let connection = RelayConnection { source, url: upstreams.first().cloned(), offset: 0 };
         let hasher = download.plan().digest.as_ref().map(|digest| DigestHasher::new(digest.algorithm()));
         Self { connection: Some(connection), hasher, counts_bytes: false, ..Self::new(download, upstreams, 0) }
     }
@@ -70,7 +70,7 @@ impl Relay {
     ///
     /// # Errors
     /// No source can deliver the rest. The error is `fault` if no source could even be tried.
-    pub(super) async fn around_store(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Self, Fault> {
+    pub(super) async fn bypassing_store(download: &Arc<Download>, from: u64, fault: Fault) -> Result<Self, Fault> {
         Self::new(download.clone(), download.options.sources.clone(), from).start(fault).await
     }
 
@@ -78,7 +78,7 @@ impl Relay {
     /// failing source.
     ///
     /// # Errors
-    /// As for [`Self::around_store`].
+    /// As for [`Self::bypassing_store`].
     pub(super) async fn from_own(
         download: &Arc<Download>,
         own: &[Url],
@@ -90,7 +90,7 @@ impl Relay {
 
     fn new(download: Arc<Download>, upstreams: Vec<Url>, position: u64) -> Self {
         Self {
-            total: download.growing.total(),
+            total: download.partial.total(),
             download,
             tried_peers: Some(BTreeSet::new()),
             upstreams,
@@ -104,7 +104,7 @@ impl Relay {
     }
 
     async fn start(mut self, fault: Fault) -> Result<Self, Fault> {
-        self.hasher = hash_prefix(self.download.growing.clone(), self.position).await;
+        self.hasher = hash_prefix(self.download.partial.clone(), self.position).await;
         self.connect(fault).await?;
         Ok(self)
     }
@@ -123,27 +123,27 @@ impl Relay {
     ///
     /// # Errors
     /// No source can deliver the rest of this version, or the content does not match its digest.
-    pub(super) async fn next(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
+    pub(super) async fn next_chunk(&mut self, range: Range<u64>) -> Result<Option<Bytes>, Fault> {
         loop {
-            self.take(range.start.saturating_sub(self.position));
+            self.take_buffered(range.start.saturating_sub(self.position));
             if !self.buffer.is_empty() {
-                return Ok(Some(self.take(range.end - range.start)));
+                return Ok(Some(self.take_buffered(range.end - range.start)));
             }
-            let Some(chunk) = self.receive().await? else { return self.verify().map(|()| None) };
+            let Some(chunk) = self.receive().await? else { return self.verify_digest().map(|()| None) };
             let end = self.position + chunk.len() as u64;
             if self.total.is_some_and(|total| end > total) {
                 return Err(Fault::malformed(self.host(), "received more bytes than announced"));
             }
-            self.hash(&chunk);
+            self.hash_chunk(&chunk);
             if self.total == Some(end) {
-                self.verify()?;
+                self.verify_digest()?;
             }
             self.buffer = chunk;
         }
     }
 
     /// Removes up to `most` bytes from the front of the buffer.
-    fn take(&mut self, most: u64) -> Bytes {
+    fn take_buffered(&mut self, most: u64) -> Bytes {
         let taken = self.buffer.split_to(at_most(most, self.buffer.len()));
         self.position += taken.len() as u64;
         taken
@@ -166,16 +166,18 @@ impl Relay {
     async fn receive_from_connection(&mut self) -> Result<Option<Bytes>, Fault> {
         let host = self.host().into();
         let ended_early = Fault::new(Cause::Truncated { host, detail: "the rest of the file did not arrive".into() });
-        let Some(Connection { source, offset, .. }) = &mut self.connection else { return Err(ended_early) };
-        let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.handles().telemetry);
+        let Some(RelayConnection { source, offset, .. }) = &mut self.connection else { return Err(ended_early) };
+        let telemetry = self.counts_bytes.then_some(&*self.download.fetcher.services().telemetry);
         loop {
             let chunk = match source {
                 // A peer that is still downloading the content reports for a long time that it is waiting.
-                Source::Peer(_) => {
+                DownloadSource::Peer(_) => {
                     let timeout = own_sources_after(&self.download.plan().url);
-                    tokio::time::timeout(timeout, source.chunk(telemetry)).await.map_err(|_| ended_early.clone())??
+                    tokio::time::timeout(timeout, source.next_chunk(telemetry))
+                        .await
+                        .map_err(|_| ended_early.clone())??
                 }
-                Source::Upstream(_) => source.chunk(telemetry).await?,
+                DownloadSource::Upstream(_) => source.next_chunk(telemetry).await?,
             };
             let Some(mut chunk) = chunk else {
                 return if self.total.is_none() && *offset >= self.position { Ok(None) } else { Err(ended_early) };
@@ -196,8 +198,8 @@ impl Relay {
         if let Some(tried) = &mut self.tried_peers
             && let Some(peer) = self.download.open_at_untried_peer(rest, tried).await
         {
-            let source = Source::Peer(Box::new(peer));
-            self.connection = Some(Connection { source, url: None, offset: self.position });
+            let source = DownloadSource::Peer(Box::new(peer));
+            self.connection = Some(RelayConnection { source, url: None, offset: self.position });
             return Ok(());
         }
         let usable = usable_upstreams(self.download.version(), self.position, self.upstreams.len());
@@ -222,23 +224,23 @@ impl Relay {
         let version = Version { digest: version.digest.filter(|_| is_identified), ..version };
         let (response, part) = self.download.request_range(url, version, &request, is_same_source).await?;
         self.total = self.total.or(part.total);
-        let source = Source::Upstream(Box::new(response));
-        self.connection = Some(Connection { source, url: Some(url.clone()), offset: part.at });
+        let source = DownloadSource::Upstream(Box::new(response));
+        self.connection = Some(RelayConnection { source, url: Some(url.clone()), offset: part.at });
         Ok(())
     }
 
-    fn hash(&mut self, chunk: &[u8]) {
+    fn hash_chunk(&mut self, chunk: &[u8]) {
         match &mut self.hasher {
             Some(hasher) if self.download.plan().is_exact() => hasher.update(chunk),
             // The digest covers the decompressed content, which can be a thousand times larger.
-            Some(hasher) => tasks::in_place(|| hasher.update(chunk)),
+            Some(hasher) => tasks::block_in_place(|| hasher.update(chunk)),
             None => {}
         }
     }
 
     /// Compares the digest of the whole content with the expected one. A mismatch counts against an upstream source,
     /// exactly as it does for a download.
-    fn verify(&mut self) -> Result<(), Fault> {
+    fn verify_digest(&mut self) -> Result<(), Fault> {
         let (Some(hasher), Some(expected)) = (self.hasher.take(), &self.download.plan().digest) else { return Ok(()) };
         let got = hasher.finish();
         if *got == *expected.bytes() {
@@ -248,7 +250,7 @@ impl Relay {
         let fault =
             Fault::new(Cause::WrongDigest { host: self.host().into(), expected: expected.to_string().into(), got });
         if let Some(url) = self.connection.take().and_then(|connection| connection.url) {
-            self.download.fetcher.handles().upstreams.distrust(&url, &fault);
+            self.download.fetcher.services().upstreams.distrust(&url, &fault);
             if let Some(on_complete) = &self.download.options.on_complete {
                 on_complete(Err(&fault));
             }
@@ -260,7 +262,7 @@ impl Relay {
     fn host(&self) -> String {
         match &self.connection {
             Some(connection) => connection.source.host(),
-            None => Hierarchy::address(&self.download.source()).into(),
+            None => Hierarchy::address(&self.download.source_name()).into(),
         }
     }
 }
@@ -276,18 +278,18 @@ fn usable_upstreams(version: Version<'_>, position: u64, count: usize) -> usize 
 }
 
 /// Hashes the first `length` bytes of a download. Returns `None` if it has no digest or the bytes cannot be read.
-async fn hash_prefix(growing: Arc<PartialObject>, length: u64) -> Option<DigestHasher> {
-    let mut hasher = DigestHasher::new(growing.plan().digest.as_ref()?.algorithm());
+async fn hash_prefix(partial: Arc<PartialObject>, length: u64) -> Option<DigestHasher> {
+    let mut hasher = DigestHasher::new(partial.plan().digest.as_ref()?.algorithm());
     let hash = move || {
         let mut offset = 0;
         while offset < length {
-            let piece = growing.bytes(offset..length.min(offset + READ_BACK_PIECE))?;
+            let piece = partial.read_bytes(offset..length.min(offset + READ_BACK_CHUNK_BYTES))?;
             hasher.update(&piece);
             offset += piece.len() as u64;
         }
         Ok(hasher)
     };
-    blocking("hash the start of a download", hash).await.ok()
+    run_blocking("hash the start of a download", hash).await.ok()
 }
 
 fn at_most(wanted: u64, available: usize) -> usize {

@@ -46,12 +46,12 @@ pub(crate) struct FetchRequest {
     /// The client's headers to forward. For repository content, they identify the package manager and the sites already
     /// passed, to detect loops. Under RFC 9111, they include all headers that may affect the response.
     pub(crate) headers: HeaderMap,
-    pub(crate) caching: Caching,
+    pub(crate) caching: CachingPolicy,
 }
 
 /// The caching rules that apply to a fetch, with the state that only those rules need.
 #[derive(Clone)]
-pub(crate) enum Caching {
+pub(crate) enum CachingPolicy {
     /// Packages, metadata and other repository content, which the whole site shares.
     Repository {
         /// The value of `Store::publish_count` before the caller's lookup. While it is unchanged, no second lookup is
@@ -86,7 +86,7 @@ impl FetchRequest {
             prefetch: None,
             is_for_client: false,
             headers: HeaderMap::new(),
-            caching: Caching::Repository { checked_at: None, damaged: None },
+            caching: CachingPolicy::Repository { checked_at: None, damaged: None },
         }
     }
 
@@ -101,7 +101,7 @@ impl FetchRequest {
     }
 
     /// Returns the cached version if it is worth revalidating, which it is not if it differs from the expected digest.
-    pub(super) fn candidate(&self) -> Option<&Arc<Entry>> {
+    pub(super) fn revalidation_candidate(&self) -> Option<&Arc<Entry>> {
         self.cached.as_ref().filter(|entry| matches_digest(entry, &self.expected))
     }
 
@@ -132,24 +132,24 @@ impl FetchRequest {
 #[derive(Clone)]
 pub(crate) enum FetchOutcome {
     /// The content is being downloaded.
-    Download(Arc<Download>),
+    Downloading(Arc<Download>),
     /// The stored version is current.
     Revalidated,
     /// The cache has changed since the caller's lookup, so the caller should look again.
-    Completed,
+    AlreadyStored,
     /// Keep serving the cached version, because upstream's version is older or its generation is not complete yet.
-    Older,
+    UpstreamOlder,
     /// The stored version has been replaced by this newer one.
     Replaced(Arc<Entry>),
     /// Upstream is unavailable, so the cached version should be served stale.
     Stale(Fault),
     /// A response to forward, with its small body in memory.
-    Small(Arc<SmallResponse>),
+    SmallResponse(Arc<SmallResponse>),
     /// A response that must not be cached or shared, and its status. The first request takes it, and the others must
     /// send their own requests.
     Unshared(TakeOnce<UpstreamResponse>, StatusCode),
     /// A new version of top-level metadata has started to arrive. The caller decides when to serve it.
-    NextRoot(TakeOnce<NextRoot>),
+    NewTopLevel(TakeOnce<NewTopLevel>),
     Failed(Fault),
 }
 
@@ -157,7 +157,7 @@ impl FetchOutcome {
     /// Returns whether the outcome gives a client the content, rather than an error or a refusal.
     pub(super) fn has_content(&self) -> bool {
         match self {
-            Self::Failed(_) | Self::Small(_) => false,
+            Self::Failed(_) | Self::SmallResponse(_) => false,
             Self::Unshared(_, status) => status.is_success(),
             _ => true,
         }
@@ -186,7 +186,7 @@ pub(crate) struct SmallResponse {
 }
 
 /// Top-level metadata that may start the next generation.
-pub(crate) struct NextRoot {
+pub(crate) struct NewTopLevel {
     pub(crate) download: NewDownload,
     pub(crate) from: MetadataSource,
     /// The leases to release once the outcome of the switch is known.
@@ -204,10 +204,10 @@ impl Fetcher {
     /// Fetches content, or joins a fetch of the same content. Also returns whether it has joined one. Top-level metadata
     /// must go through `Snapshots::fetch` instead.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
-        if let Caching::Rfc9111(other) = &fetch.caching {
+        if let CachingPolicy::Rfc9111(other) = &fetch.caching {
             return self.fetch_other_content(&fetch, other).await;
         }
-        let (waiter, leader) = self.enter(&fetch);
+        let (waiter, leader) = self.join_or_lead(&fetch);
         let (fetcher, mut fetch) = (self.clone(), fetch);
         let work = leader.map(|leader| {
             async move {
@@ -217,7 +217,7 @@ impl Fetcher {
             }
             .boxed()
         });
-        tasks::alongside("fetch", work, waiter.outcome()).await
+        tasks::run_alongside("fetch", work, waiter.wait_for_outcome()).await
     }
 
     /// Fetches repository content from the site or else from upstream, without joining other requests. If a peer's copy
@@ -225,9 +225,9 @@ impl Fetcher {
     pub(crate) fn fetch_now<'a>(&'a self, fetch: &'a mut FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
             if fetch.expected.digest().is_some() {
-                fetch.sources = self.handles().options.all_sources(&fetch.url, std::mem::take(&mut fetch.sources));
+                fetch.sources = self.services().options.all_sources(&fetch.url, std::mem::take(&mut fetch.sources));
             }
-            let from_site = if self.handles().options.keyring(&fetch.url).is_some() {
+            let from_site = if self.services().options.keyring_for(&fetch.url).is_some() {
                 // Signed metadata must come from the same source as its signature.
                 Err(FetchLease::default())
             } else {

@@ -13,15 +13,15 @@ use super::mirrors::{MirrorResponse, SOURCES_MAX, read_small_response};
 use super::peers::FetchLease;
 use super::request::take_once;
 use super::{
-    Download, FetchOutcome, FetchRequest, Fetcher, HoldBackReason, MetadataSource, NewDownload, NextRoot, Reader,
-    SmallResponse, Source,
+    Download, DownloadReader, DownloadSource, FetchOutcome, FetchRequest, Fetcher, HoldBackReason, MetadataSource,
+    NewDownload, NewTopLevel, SmallResponse,
 };
 use crate::content::Url;
 use crate::family::RegistryPath;
 use crate::fault::{ErrorSource, Fault};
 use crate::repository::root;
 use crate::repository::signature::Signature;
-use crate::rules::version::{Comparison, Version, has_several_etags};
+use crate::rules::version::{Version, VersionOrder, has_several_etags};
 use crate::rules::{Head, NotStored, packages};
 use crate::store::{Entry, ObjectPlan, Store};
 use crate::upstream::UpstreamResponse;
@@ -53,7 +53,7 @@ pub(super) struct MirrorResults {
 }
 
 impl MirrorResults {
-    pub(super) fn failed(&mut self, fault: Fault) {
+    pub(super) fn record_failure(&mut self, fault: Fault) {
         let place = if fault.is_unreachable() { &mut self.unreachable } else { &mut self.other };
         place.get_or_insert(fault);
     }
@@ -64,7 +64,7 @@ impl MirrorResults {
         self.unreachable.as_ref().or(broken).cloned()
     }
 
-    fn refused(&mut self, response: SmallResponse, is_own: bool) {
+    fn record_refusal(&mut self, response: SmallResponse, is_own: bool) {
         self.gone += usize::from(matches!(response.status, StatusCode::NOT_FOUND | StatusCode::GONE));
         if is_own || self.refusal.is_none() {
             (self.refusal, self.is_own_refusal) = (Some(response), is_own);
@@ -81,49 +81,54 @@ impl Fetcher {
         mut received: MirrorResponse,
         results: &mut MirrorResults,
     ) -> Option<FetchOutcome> {
-        let is_page = is_page(fetch, &mut received.response).await;
+        let is_page = is_web_page(fetch, &mut received.response).await;
         let response = &received.response;
-        self.handles().upstreams.detect_block(source, response, is_page);
+        self.services().upstreams.detect_block(source, response, is_page);
         match response.status {
             StatusCode::NOT_MODIFIED => {
                 let entry = fetch.cached.clone()?;
-                self.handles().store.mark_revalidated(&entry, Some(packages::updated(&entry.head, &response.headers)));
+                self.services()
+                    .store
+                    .mark_revalidated(&entry, Some(packages::updated_head(&entry.head, &response.headers)));
                 Some(FetchOutcome::Revalidated)
             }
             StatusCode::OK if is_page => {
                 match self.keeps_stored_version(fetch, source, response) {
-                    true => results.failed(Fault::malformed(source.authority(), "a web page instead of the file")),
+                    true => {
+                        results.record_failure(Fault::malformed(source.authority(), "a web page instead of the file"))
+                    }
                     false => drop(results.page.get_or_insert(Box::new(received.response))),
                 }
                 None
             }
             StatusCode::OK if is_too_long(fetch, response) => {
                 let detail = format!("a manifest of more than {} bytes", RegistryPath::MANIFEST_MAX);
-                results.failed(Fault::malformed(source.authority(), detail));
+                results.record_failure(Fault::malformed(source.authority(), detail));
                 None
             }
             // Content of the wrong length cannot match the checksum, so there is no need to download it.
             StatusCode::OK if response.body.length().zip(fetch.expected.size()).is_some_and(|(a, b)| a != b) => {
                 let length = response.body.length().unwrap_or(0);
                 let detail = format!("{length} bytes of a version that does not match the repository metadata");
-                results.failed(Fault::malformed(source.authority(), detail));
+                results.record_failure(Fault::malformed(source.authority(), detail));
                 results.is_contradicted = true;
                 None
             }
             StatusCode::OK | StatusCode::PARTIAL_CONTENT => match self.compare_with_stored(fetch, source, response) {
-                Some(Comparison::Same) => Some(FetchOutcome::Revalidated),
+                Some(VersionOrder::Same) => Some(FetchOutcome::Revalidated),
                 // This mirror may be lagging, so try the others. Cached top-level metadata that could not be parsed,
                 // such as a truncated file or a captive portal's page, does not count as newer.
-                Some(Comparison::Older)
-                    if root::locate(&fetch.url).is_none() || self.handles().options.generations.knows(&fetch.url) =>
+                Some(VersionOrder::Older)
+                    if root::locate_top_level(&fetch.url).is_none()
+                        || self.services().options.generations.has_top_level(&fetch.url) =>
                 {
                     results.older.get_or_insert_with(|| (Box::new(received), source.clone()));
                     None
                 }
-                _ => Some(self.receive(fetch, source, received, &mut results.lease).await),
+                _ => Some(self.receive_content(fetch, source, received, &mut results.lease).await),
             },
             status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                results.failed(Fault::status(source.authority(), status, &response.headers));
+                results.record_failure(Fault::status(source.authority(), status, &response.headers));
                 None
             }
             status
@@ -131,15 +136,15 @@ impl Fetcher {
                     && !came_over_https(source, response)
                     && self.keeps_stored_version(fetch, source, response) =>
             {
-                results.failed(Fault::malformed(source.authority(), "a redirect without a usable target"));
+                results.record_failure(Fault::malformed(source.authority(), "a redirect without a usable target"));
                 None
             }
             // Other success statuses, such as 203 for content that a proxy has modified, must not be shared.
             status if status.is_success() => Some(FetchOutcome::unshared(received.response)),
             _ => {
                 match read_small_response(received.response).await {
-                    Ok(response) => results.refused(response, fetch.sources.first() == Some(source)),
-                    Err(fault) => results.failed(fault),
+                    Ok(response) => results.record_refusal(response, fetch.sources.first() == Some(source)),
+                    Err(fault) => results.record_failure(fault),
                 }
                 None
             }
@@ -153,27 +158,27 @@ impl Fetcher {
         fetch: &FetchRequest,
         source: &Url,
         response: &UpstreamResponse,
-    ) -> Option<Comparison> {
-        let entry = fetch.candidate()?;
+    ) -> Option<VersionOrder> {
+        let entry = fetch.revalidation_candidate()?;
         let has_others = fetch.trusts_dates && has_several_etags(&entry.head.headers);
         let one_server = fetch.sources.len() == 1 && response.url == *source && !has_others;
         let theirs = Version { headers: &response.headers, total: response.body.length(), digest: None };
         let version = entry.version().compare(theirs, one_server);
-        if version == Comparison::Same && !fetch.can_be_revalidated(entry) {
-            return Some(Comparison::Newer);
+        if version == VersionOrder::Same && !fetch.can_be_revalidated(entry) {
+            return Some(VersionOrder::Newer);
         }
-        if version == Comparison::Same {
+        if version == VersionOrder::Same {
             // Save a newly available `ETag` for the next conditional request.
             let has_new_etag = !entry.head.headers.contains_key(ETAG) && response.headers.contains_key(ETAG);
-            self.handles()
+            self.services()
                 .store
-                .mark_revalidated(entry, has_new_etag.then(|| packages::updated(&entry.head, &response.headers)));
+                .mark_revalidated(entry, has_new_etag.then(|| packages::updated_head(&entry.head, &response.headers)));
         }
         Some(version)
     }
 
     /// Starts a download from a response that has content, or passes the response through if it is uncacheable.
-    async fn receive(
+    async fn receive_content(
         &self,
         fetch: &FetchRequest,
         source: &Url,
@@ -181,13 +186,13 @@ impl Fetcher {
         lease: &mut FetchLease,
     ) -> FetchOutcome {
         let MirrorResponse { response, partial, .. } = received;
-        let storable = packages::storable(&fetch.url, response.status, &response.headers);
-        let has_end = response.body.has_end() || fetch.expected.digest().is_some();
+        let storable = packages::check_storable(&fetch.url, response.status, &response.headers);
+        let has_end = response.body.has_known_end() || fetch.expected.digest().is_some();
         if let Err(reason) = storable.and(if has_end { Ok(()) } else { Err(NotStored::WithoutEnd) }) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             // The client gets top-level metadata that is not cached, so the cached version's checksums no longer apply.
-            if self.handles().options.generations.knows(&fetch.url) {
-                self.handles().options.generations.forget(&fetch.url);
+            if self.services().options.generations.has_top_level(&fetch.url) {
+                self.services().options.generations.remove_top_level(&fetch.url);
             }
             return FetchOutcome::unshared(response);
         }
@@ -199,28 +204,28 @@ impl Fetcher {
             ));
         }
         let (head, total) =
-            (packages::stored_head(&response.headers, self.handles().clock.now()), response.body.length());
-        let mut download = self.new_download(fetch, head, total, Source::Upstream(Box::new(response)));
+            (packages::stored_head(&response.headers, self.services().clock.now()), response.body.length());
+        let mut download = self.new_download(fetch, head, total, DownloadSource::Upstream(Box::new(response)));
         download.options.sources.sort_by_key(|other| other != source);
         download.options.sources.truncate(SOURCES_MAX);
-        if is_whole && self.is_next_root(fetch).await {
+        if is_whole && self.is_new_top_level(fetch).await {
             let (from, lease) = (MetadataSource::Mirror(source.clone()), std::mem::take(lease));
-            return FetchOutcome::NextRoot(take_once(NextRoot { download, from, lease }));
+            return FetchOutcome::NewTopLevel(take_once(NewTopLevel { download, from, lease }));
         }
-        self.begin(NewDownload { resumed: partial, lease: lease.download_lease.take(), ..download })
+        self.start_new_download(NewDownload { resumed: partial, lease: lease.download_lease.take(), ..download })
     }
 
     /// Starts a download. If the cache cannot accept it, the upstream response is passed through.
-    pub(super) fn begin(&self, download: NewDownload) -> FetchOutcome {
+    pub(super) fn start_new_download(&self, download: NewDownload) -> FetchOutcome {
         // Another source may have started to deliver the same digest while this one was being waited for.
         let is_same = |other: &Arc<Download>| other.plan().digest == download.plan.digest;
         if download.plan.is_exact()
-            && let Some(other) = self.handles().downloads.join(&download.plan.key).filter(is_same)
+            && let Some(other) = self.services().downloads.join(&download.plan.key).filter(is_same)
         {
-            return FetchOutcome::Download(other);
+            return FetchOutcome::Downloading(other);
         }
-        match self.start(download) {
-            Ok(download) => FetchOutcome::Download(download),
+        match self.start_download(download) {
+            Ok(download) => FetchOutcome::Downloading(download),
             Err((fault, None)) => FetchOutcome::Failed(fault),
             Err((_, Some(response))) => FetchOutcome::unshared(response),
         }
@@ -228,10 +233,13 @@ impl Fetcher {
 
     /// Streams a complete upstream response to one client without storing it. The reader resumes after a failure and
     /// checks the digest that `fetch` expects.
-    pub(crate) fn relay(&self, fetch: &FetchRequest, response: UpstreamResponse) -> Reader {
+    pub(crate) fn relay_response(&self, fetch: &FetchRequest, response: UpstreamResponse) -> DownloadReader {
         let (head, total) =
-            (packages::stored_head(&response.headers, self.handles().clock.now()), response.body.length());
-        Download::relay(self, self.new_download(fetch, head, total, Source::Upstream(Box::new(response))))
+            (packages::stored_head(&response.headers, self.services().clock.now()), response.body.length());
+        Download::relay_without_storing(
+            self,
+            self.new_download(fetch, head, total, DownloadSource::Upstream(Box::new(response))),
+        )
     }
 
     /// Builds the parameters for downloading the content of `fetch` from `source`.
@@ -240,34 +248,34 @@ impl Fetcher {
         fetch: &FetchRequest,
         head: Head,
         total: Option<u64>,
-        source: Source,
+        source: DownloadSource,
     ) -> NewDownload {
         let (url, digest) = (fetch.url.clone(), fetch.expected.digest().cloned());
         let plan = ObjectPlan { digest, ..ObjectPlan::new(url, fetch.key, fetch.expected.class, head, total) };
         let mut download =
-            NewDownload::new(plan, source, fetch.sources.clone(), fetch.request_headers(&self.handles().hops));
+            NewDownload::new(plan, source, fetch.sources.clone(), fetch.request_headers(&self.services().hops));
         // A client may request the listed files as soon as it has the top-level metadata. Withhold the last bytes until
         // the node has started to parse it.
-        download.options.hold_back = root::locate(&fetch.url).is_some();
+        download.options.hold_back = root::locate_top_level(&fetch.url).is_some();
         download.options.on_complete = Some(self.on_complete(fetch));
         download.options.throttle = fetch.prefetch.as_ref().map(|ahead| ahead.throttle.clone());
         download
     }
 
     /// Chooses the outcome when no mirror had the current content: the cached version, an error response or a failure.
-    pub(super) async fn conclude(&self, fetch: &FetchRequest, results: &mut MirrorResults) -> FetchOutcome {
+    pub(super) async fn outcome_from_results(&self, fetch: &FetchRequest, results: &mut MirrorResults) -> FetchOutcome {
         if let Some((older, source)) = results.older.take() {
             let is_all = results.stale_reason().is_none() && results.refusal.is_none();
             return match &fetch.cached {
-                Some(entry) if !is_all || self.is_held_back(fetch, entry) => FetchOutcome::Older,
-                _ => self.receive(fetch, &source, *older, &mut results.lease).await,
+                Some(entry) if !is_all || self.is_held_back(fetch, entry) => FetchOutcome::UpstreamOlder,
+                _ => self.receive_content(fetch, &source, *older, &mut results.lease).await,
             };
         }
         if results.is_contradicted {
-            self.handles().contradicted.insert(fetch.key, true);
+            self.services().contradicted.insert(fetch.key, true);
         }
         // A file that the repository's metadata still lists stays in the cache and is served.
-        let is_kept = fetch.cached.is_some() && self.handles().options.generations.is_listed(&fetch.url);
+        let is_kept = fetch.cached.is_some() && self.services().options.generations.is_listed(&fetch.url);
         let gone = results.gone == results.sources_tried && results.gone > 0 && !is_kept;
         if fetch.cached.is_some() && !gone {
             let lacking = || (results.gone > 0).then(|| Fault::internal("a mirror does not have the file"));
@@ -277,19 +285,19 @@ impl Fetcher {
         }
         if gone && fetch.cached.is_some() {
             // Purge only the keys of this request. The same content may still exist under another mirror's URL.
-            self.purge_in_site(PurgeTarget::Keys(BoundedVec::of(fetch.keys().map(|name| Key(name.0))))).await;
+            self.purge_in_site(PurgeTarget::Keys(BoundedVec::truncated(fetch.keys().map(|name| Key(name.0))))).await;
         }
         match (results.refusal.take(), results.page.take(), results.unreachable.take().or(results.other.take())) {
-            (Some(response), _, None) => FetchOutcome::Small(Arc::new(response)),
-            (Some(response), ..) if results.is_own_refusal => FetchOutcome::Small(Arc::new(response)),
+            (Some(response), _, None) => FetchOutcome::SmallResponse(Arc::new(response)),
+            (Some(response), ..) if results.is_own_refusal => FetchOutcome::SmallResponse(Arc::new(response)),
             (_, Some(page), _) => FetchOutcome::unshared(page),
             // The file is optional, and the top-level metadata was cached without it, so clients have coped with its
             // absence before. Respond with 404 so that they continue instead of giving up.
-            (_, None, Some(fault)) if is_stored(&self.handles().store, root::fallback_root(&fetch.url)).await => {
+            (_, None, Some(fault)) if is_stored(&self.services().store, root::fallback_top_level(&fetch.url)).await => {
                 tracing::debug!(url = %fetch.url, %fault, "responding with 404, because clients have previously used the repository without this file");
                 let (status, headers) = (StatusCode::NOT_FOUND, HeaderMap::new());
                 let body = "Not Found\n\nUpstream cannot be reached, and it did not have this file before.\n".into();
-                FetchOutcome::Small(Arc::new(SmallResponse { status, headers, body, via: "none".into() }))
+                FetchOutcome::SmallResponse(Arc::new(SmallResponse { status, headers, body, via: "none".into() }))
             }
             (_, None, Some(fault)) => FetchOutcome::Failed(fault),
             (None, None, None) => FetchOutcome::Failed(Fault::internal("no source is available for this file")),
@@ -298,29 +306,29 @@ impl Fetcher {
 
     /// Returns whether a new version of this file requires a generation switch instead of being streamed to clients.
     /// This applies to top-level metadata that is already in use or whose signature must be verified.
-    pub(super) async fn is_next_root(&self, fetch: &FetchRequest) -> bool {
-        if self.handles().options.keyring(&fetch.url).is_some() {
+    pub(super) async fn is_new_top_level(&self, fetch: &FetchRequest) -> bool {
+        if self.services().options.keyring_for(&fetch.url).is_some() {
             return true;
         }
-        if fetch.cached.is_none() || !self.handles().options.generations.knows(&fetch.url) {
+        if fetch.cached.is_none() || !self.services().options.generations.has_top_level(&fetch.url) {
             return false;
         }
         // A detached signature must match the version of the metadata that each client has.
-        let signature = Signature::of(&fetch.url).and_then(|signature| match signature {
+        let signature = Signature::for_top_level(&fetch.url).and_then(|signature| match signature {
             Signature::Detached(beside) => Some(beside),
             Signature::Inline => None,
         });
-        root::has_separate_indexes(&fetch.url) || is_stored(&self.handles().store, signature).await
+        root::has_separate_indexes(&fetch.url) || is_stored(&self.services().store, signature).await
     }
 
     /// Returns whether to keep ignoring an older version that all mirrors serve. If they serve it for long enough,
     /// upstream is assumed to have rolled back.
     pub(crate) fn is_held_back(&self, fetch: &FetchRequest, entry: &Entry) -> bool {
-        self.handles().held_back.should_hold_back(
+        self.services().held_back.should_hold_back(
             fetch.key,
             HoldBackReason::Older,
             entry.confirmed_at(),
-            self.handles().clock.now(),
+            self.services().clock.now(),
         )
     }
 
@@ -330,27 +338,27 @@ impl Fetcher {
     fn keeps_stored_version(&self, fetch: &FetchRequest, source: &Url, response: &UpstreamResponse) -> bool {
         let Some(entry) = &fetch.cached else { return false };
         let hold_back_reason =
-            if came_over_https(source, response) { HoldBackReason::OwnPage } else { HoldBackReason::Page };
+            if came_over_https(source, response) { HoldBackReason::OwnServerWebPage } else { HoldBackReason::WebPage };
         !fetch.expected.may_change()
-            || self.handles().held_back.should_hold_back(
+            || self.services().held_back.should_hold_back(
                 fetch.key,
                 hold_back_reason,
                 entry.confirmed_at(),
-                self.handles().clock.now(),
+                self.services().clock.now(),
             )
     }
 }
 
 /// Returns whether the response is a web page instead of the requested file. If the digest is known and the headers do
 /// not indicate a page, detection is left to the digest check.
-async fn is_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> bool {
+async fn is_web_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> bool {
     let wanted = &fetch.expected;
     let is_told = wanted.digest().is_some() && !packages::is_web_page(&response.headers);
     if response.status != StatusCode::OK || !wanted.class.is_repository_content() || is_told {
         return false;
     }
-    match response.body.first().await {
-        Ok(first) => packages::is_page(wanted, &fetch.url, &response.headers, &first),
+    match response.body.first_chunk().await {
+        Ok(first) => packages::is_unexpected_web_page(wanted, &fetch.url, &response.headers, &first),
         // The error is reported later, when the body is read.
         Err(_) => false,
     }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::mirrors::{MirrorResponse, drop_partial, resumable_partial};
 use super::prefetch::store_file;
 use super::request::TakeOnce;
-use super::{Caching, FetchOutcome, FetchRequest, Fetcher, NewDownload, Source};
+use super::{CachingPolicy, DownloadSource, FetchOutcome, FetchRequest, Fetcher, NewDownload};
 use crate::content::{KeyHash, Url};
 use crate::family::Class;
 use crate::fault::Fault;
@@ -43,7 +43,7 @@ impl Fetcher {
     /// [`FetchOutcome::Unshared`], and must send its own request.
     pub(super) async fn fetch_other_content(&self, fetch: &FetchRequest, other: &OtherContent) -> (FetchOutcome, bool) {
         let alone = || FetchOutcome::Unshared(TakeOnce::default(), StatusCode::OK);
-        let (waiter, leader) = self.enter_as(fetch.key, fetch);
+        let (waiter, leader) = self.join_or_lead_as(fetch.key, fetch);
         let Some(joined) = &waiter.joined else {
             let (fetcher, fetch, other) = (self.clone(), fetch.clone(), other.clone());
             let work = leader.map(|leader| {
@@ -54,27 +54,27 @@ impl Fetcher {
                 }
                 .boxed()
             });
-            return (tasks::alongside("fetch", work, waiter.unbounded()).await, false);
+            return (tasks::run_alongside("fetch", work, waiter.wait_without_timeout()).await, false);
         };
         if fetch.differs_from(joined) || self.0.unshared.get(&fetch.key).is_some() {
             return (alone(), true);
         }
         if fetch.cached.is_some() {
-            return (waiter.unbounded().await, true);
+            return (waiter.wait_without_timeout().await, true);
         }
-        let fetched = tokio::time::timeout(SHARING_TIMEOUT, waiter.unbounded()).await;
+        let fetched = tokio::time::timeout(SHARING_TIMEOUT, waiter.wait_without_timeout()).await;
         // Later requests for this URL do not wait either, until a response turns out to be shareable.
         (fetched.inspect_err(|_| self.0.unshared.insert(fetch.key, ())).unwrap_or_else(|_| alone()), true)
     }
 
     async fn request_other_content(&self, fetch: &FetchRequest, other: &OtherContent) -> FetchOutcome {
         if fetch.cached.is_some() {
-            self.handles().telemetry.revalidated();
+            self.services().telemetry.count_revalidation();
         }
         let Some(source) = fetch.sources.first() else {
             return FetchOutcome::Failed(Fault::internal("no source is available for this file"));
         };
-        match self.fetch_from_mirror(fetch, source, resumable_partial(&self.handles().store, fetch).await).await {
+        match self.fetch_from_mirror(fetch, source, resumable_partial(&self.services().store, fetch).await).await {
             Ok(received) => self.evaluate_shared_response(fetch, other, received).await,
             Err(fault) => FetchOutcome::Failed(fault),
         }
@@ -84,14 +84,14 @@ impl Fetcher {
     pub(crate) async fn purge_shared(&self, url: &Url) {
         let key = url.key_hash();
         let _shelf = self.0.shelf.lock().await;
-        for pending in self.handles().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
-            if let Caching::Rfc9111(other) = &pending.fetch.caching {
+        for pending in self.services().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
+            if let CachingPolicy::Rfc9111(other) = &pending.fetch.caching {
                 other.is_overtaken.store(true, Ordering::Relaxed);
             }
         }
-        self.handles().downloads.detach(&key);
+        self.services().downloads.detach(&key);
         // Removing the variant list makes all variants unreachable.
-        let _ = self.handles().store.remove(key).await;
+        let _ = self.services().store.remove(key).await;
     }
 
     /// Evaluates an upstream response according to RFC 9111.
@@ -103,14 +103,14 @@ impl Fetcher {
     ) -> FetchOutcome {
         let MirrorResponse { response, exchange, .. } = &mut received;
         // `Expires` is relative to `Date`, so add that header if it is missing.
-        rules::date(&mut response.headers, exchange.responded_at);
+        rules::ensure_date_header(&mut response.headers, exchange.responded_at);
         let fetched = match fetch.cached.as_ref().filter(|_| response.status == StatusCode::NOT_MODIFIED) {
             Some(entry) => self.refresh_shared(fetch, other, entry, &response.headers, *exchange).await,
             None => self.receive_shared(fetch, other, received).await,
         };
         match &fetched {
             FetchOutcome::Unshared(..) if !fetch.has_credentials() => self.0.unshared.insert(fetch.key, ()),
-            FetchOutcome::Download(_) | FetchOutcome::Revalidated => drop(self.0.unshared.remove(&fetch.key)),
+            FetchOutcome::Downloading(_) | FetchOutcome::Revalidated => drop(self.0.unshared.remove(&fetch.key)),
             _ => {}
         }
         fetched
@@ -135,22 +135,26 @@ impl Fetcher {
             false => headers.clone(),
         };
         *other.own_headers.lock() = own;
-        let head = Head { status: entry.head.status, headers: rules::updated(&entry.head.headers, &for_all, exchange) };
-        let storable = rules::storable(&fetch.headers, head.status, &head.headers);
+        let head = Head {
+            status: entry.head.status,
+            headers: rules::updated_headers(&entry.head.headers, &for_all, exchange),
+        };
+        let storable = rules::check_storable(&fetch.headers, head.status, &head.headers);
         if storable.is_err() && fetch.has_credentials() {
             return FetchOutcome::Revalidated;
         }
         let _shelf = self.0.shelf.lock().await;
-        let known = self.handles().store.lookup(entry.key).await.unwrap_or_default();
-        if other.is_overtaken.load(Ordering::Relaxed) || known.is_none_or(|known| known.object != entry.object) {
-            return FetchOutcome::Completed;
+        let existing = self.services().store.lookup(entry.key).await.unwrap_or_default();
+        if other.is_overtaken.load(Ordering::Relaxed) || existing.is_none_or(|existing| existing.object != entry.object)
+        {
+            return FetchOutcome::AlreadyStored;
         }
         if let Err(reason) = storable {
             tracing::debug!(url = %fetch.url, ?reason, "removing the file from the cache because it is no longer cacheable");
-            let _ = self.handles().store.remove(entry.key).await;
-            return FetchOutcome::Completed;
+            let _ = self.services().store.remove(entry.key).await;
+            return FetchOutcome::AlreadyStored;
         }
-        self.handles().store.mark_revalidated(entry, Some(head));
+        self.services().store.mark_revalidated(entry, Some(head));
         FetchOutcome::Revalidated
     }
 
@@ -166,23 +170,23 @@ impl Fetcher {
         let status = if is_rest { StatusCode::OK } else { response.status };
         let unshared = |response| match is_rest {
             // The client did not request a range, so it cannot be given this partial response.
-            true => FetchOutcome::Completed,
+            true => FetchOutcome::AlreadyStored,
             false => FetchOutcome::unshared(response),
         };
         // Keep the cached response after a server error, because it may be served stale.
         if fetch.cached.is_some() && status.is_server_error() {
             return unshared(response);
         }
-        let storable = rules::storable(&fetch.headers, status, &response.headers);
-        let is_whole = if response.body.has_end() { Ok(()) } else { Err(rules::NotStored::WithoutEnd) };
+        let storable = rules::check_storable(&fetch.headers, status, &response.headers);
+        let is_whole = if response.body.has_known_end() { Ok(()) } else { Err(rules::NotStored::WithoutEnd) };
         if let Err(reason) = storable.and(is_whole) {
             tracing::debug!(url = %fetch.url, ?reason, "not cached");
             let replaced = status.is_success() || matches!(status, StatusCode::NOT_FOUND | StatusCode::GONE);
             if fetch.cached.is_some() && replaced && !fetch.has_credentials() {
-                let _ = self.handles().store.remove(fetch.key).await;
+                let _ = self.services().store.remove(fetch.key).await;
             }
-            if let Some(growing) = resumed {
-                drop_partial(growing).await;
+            if let Some(partial) = resumed {
+                drop_partial(partial).await;
             }
             return unshared(response);
         }
@@ -197,46 +201,50 @@ impl Fetcher {
                 return unshared(response);
             }
         };
-        if let Some(growing) = resumed.take_if(|growing| growing.plan().key != key) {
-            drop_partial(growing).await;
-            return FetchOutcome::Completed;
+        if let Some(partial) = resumed.take_if(|partial| partial.plan().key != key) {
+            drop_partial(partial).await;
+            return FetchOutcome::AlreadyStored;
         }
-        if self.handles().downloads.has(&key) {
+        if self.services().downloads.is_downloading(&key) {
             return unshared(response);
         }
         let head = Head { status, headers: rules::stored_headers(&response.headers, exchange) };
         let plan = ObjectPlan::new(fetch.url.clone(), key, Class::Other, head, response.body.length());
         *other.own_headers.lock() = rules::private_headers(&response.headers);
-        let (source, headers) = (Source::Upstream(Box::new(response)), fetch.request_headers(&self.handles().hops));
-        self.begin(NewDownload { resumed, ..NewDownload::new(plan, source, fetch.sources.clone(), headers) })
+        let (source, headers) =
+            (DownloadSource::Upstream(Box::new(response)), fetch.request_headers(&self.services().hops));
+        self.start_new_download(NewDownload {
+            resumed,
+            ..NewDownload::new(plan, source, fetch.sources.clone(), headers)
+        })
     }
 
     /// Returns the cache key for a response. If the response varies, registers the variant and returns its key.
     async fn variant_key(&self, fetch: &FetchRequest, headers: &HeaderMap) -> Result<KeyHash, Fault> {
         let url_key = fetch.url.key_hash();
-        let names = rules::names(headers).unwrap_or_default();
-        let list = self.handles().store.lookup(url_key).await?;
-        let known = list.as_ref().and_then(|list| Variants::read(&list.head));
-        if names.is_empty() && known.is_none() {
+        let names = rules::vary_header_names(headers).unwrap_or_default();
+        let list = self.services().store.lookup(url_key).await?;
+        let existing = list.as_ref().and_then(|list| Variants::from_head(&list.head));
+        if names.is_empty() && existing.is_none() {
             return Ok(url_key);
         }
         let generation = format!("{:032x}", u128::from_be_bytes(entropy::random_bytes()));
-        let had_list = known.is_some();
+        let had_list = existing.is_some();
         let AddedVariant { variants, key, superfluous } =
-            Variants::add(known, &fetch.url, &fetch.headers, &names, generation);
-        let head = variants.head();
+            Variants::add(existing, &fetch.url, &fetch.headers, &names, generation);
+        let head = variants.to_head();
         match list.filter(|_| had_list) {
-            Some(list) => self.handles().store.mark_revalidated(&list, Some(head)),
+            Some(list) => self.services().store.mark_revalidated(&list, Some(head)),
             None => {
                 // A running download of a response without variants would overwrite the variant list.
-                self.handles().downloads.detach(&url_key);
+                self.services().downloads.detach(&url_key);
                 // The variant list is stored in the headers of an empty object.
                 let plan = ObjectPlan::new(fetch.url.clone(), url_key, Class::Other, head, Some(0));
-                store_file(&self.handles().store, plan, std::io::empty()).await?;
+                store_file(&self.services().store, plan, std::io::empty()).await?;
             }
         }
         for key in superfluous {
-            let _ = self.handles().store.remove(key).await;
+            let _ = self.services().store.remove(key).await;
         }
         Ok(key)
     }

@@ -22,7 +22,7 @@ use crate::store::{Entry, Store};
 impl Services {
     /// Finds the cached object for a URL, provided that it matches the expected digest. An object that was cached
     /// before its digest was known is hashed once.
-    pub(crate) async fn find(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
+    pub(crate) async fn find_stored(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
         let store = &self.store;
         let by_url = store.lookup(url.key_hash()).await.unwrap_or_default();
         let Some(digest) = expected.digest() else { return by_url };
@@ -58,9 +58,9 @@ impl Services {
         None
     }
 
-    /// Like [`Self::find`], but also links an object that was found by its digest to this URL.
+    /// Like [`Self::find_stored`], but also links an object that was found by its digest to this URL.
     pub(crate) async fn find_and_link(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Entry>> {
-        let entry = self.find(url, expected).await?;
+        let entry = self.find_stored(url, expected).await?;
         // Do not link the URL to content from an earlier generation, which only some clients still expect.
         let is_current = || {
             self.options.generations.current_checksum(url).is_none_or(|it| Some(&it.digest) == entry.digest.as_ref())
@@ -75,15 +75,15 @@ impl Services {
     }
 
     /// Decides the first step for a request, given the stored object.
-    pub(crate) fn decide(
+    pub(crate) fn cache_decision(
         &self,
         expected: &ExpectedContent,
         entry: Option<&Arc<Entry>>,
         directives: RequestDirectives,
     ) -> CacheDecision {
-        let known = entry.map(|entry| freshness_state(expected, entry, self.clock.now()));
+        let freshness = entry.map(|entry| freshness_state(expected, entry, self.clock.now()));
         let class = if expected.may_change() { Class::MutableMetadata } else { expected.class };
-        packages::decide(class, known, directives, &self.options.freshness)
+        packages::cache_decision(class, freshness, directives, &self.options.freshness)
     }
 }
 
@@ -95,23 +95,23 @@ impl Fetcher {
     pub(super) fn on_complete(&self, fetch: &FetchRequest) -> OnComplete {
         let (fetcher, key, before) = (self.clone(), fetch.key, fetch.cached.clone());
         // Only a checksum from metadata can be outdated. One that is part of the URL cannot.
-        let is_promised = classify(&fetch.url).digest.is_none();
+        let has_checksum = classify(&fetch.url).digest.is_none();
         let has_both_names = fetch.is_for_client || fetch.expected.class == Class::Package;
         Box::new(move |completed| {
             let entry = match completed {
                 Ok(entry) => entry,
                 Err(fault) => {
-                    if is_promised && matches!(fault.cause, Cause::WrongDigest { .. }) {
-                        fetcher.handles().contradicted.insert(key, false);
+                    if has_checksum && matches!(fault.cause, Cause::WrongDigest { .. }) {
+                        fetcher.services().contradicted.insert(key, false);
                     }
                     return;
                 }
             };
-            fetcher.handles().contradicted.remove(&key);
+            fetcher.services().contradicted.remove(&key);
             if let Some(before) = before.as_ref().filter(|before| before.object == entry.object) {
-                refresh_entry(&fetcher.handles().store, entry, &before.head);
+                refresh_entry(&fetcher.services().store, entry, &before.head);
             }
-            let reading = fetcher.handles().options.generations.on_metadata_cached(
+            let reading = fetcher.services().options.generations.on_metadata_cached(
                 &entry.url,
                 entry.object.0,
                 entry.digest.as_ref(),
@@ -123,7 +123,7 @@ impl Fetcher {
             let (fetcher, entry) = (fetcher.clone(), entry.clone());
             tasks::spawn("landed", async move {
                 if has_both_names {
-                    fetcher.handles().store.link_url_and_digest(&entry).await;
+                    fetcher.services().store.link_url_and_digest(&entry).await;
                 }
                 if let Some(reading) = reading {
                     fetcher.read_metadata(&entry, reading).await;
@@ -135,7 +135,7 @@ impl Fetcher {
     /// Parses a cached object if it is metadata that has not been parsed yet.
     pub(crate) async fn parse_metadata(&self, url: &Url, entry: &Arc<Entry>) {
         if let Some(reading) =
-            self.handles().options.generations.on_metadata_cached(url, entry.object.0, entry.digest.as_ref())
+            self.services().options.generations.on_metadata_cached(url, entry.object.0, entry.digest.as_ref())
         {
             self.read_metadata(entry, reading).await;
         }
@@ -144,17 +144,17 @@ impl Fetcher {
     /// Parses cached metadata, and then any package indexes that it lists and that are already cached.
     pub(crate) fn read_metadata<'a>(&'a self, entry: &'a Arc<Entry>, reading: ParseJob) -> BoxFuture<'a, ()> {
         async move {
-            let Ok(blob) = self.handles().store.open_blob(entry).await else { return };
-            let now = self.handles().clock.now();
-            let read = tasks::blocking("read metadata", move || reading.read(blob.reader(), now)).await;
+            let Ok(blob) = self.services().store.open_blob(entry).await else { return };
+            let now = self.services().clock.now();
+            let read = tasks::run_blocking("read metadata", move || reading.run(blob.reader(), now)).await;
             match read.unwrap_or_else(|panic| Err(std::io::Error::other(panic.to_string()))) {
                 Ok(listed) => {
-                    self.handles().store.set_external_bytes(self.handles().options.generations.bytes());
+                    self.services().store.set_external_bytes(self.services().options.generations.size_bytes());
                     for list in listed {
                         let expected = classify(&list.url).expected_content().with_checksum(&list.checksum);
-                        let Some(entry) = self.handles().find(&list.url, &expected).await else { continue };
+                        let Some(entry) = self.services().find_stored(&list.url, &expected).await else { continue };
                         // The index may have come from another mirror.
-                        self.handles().options.generations.record_index_location(&entry.url, entry.digest.as_ref());
+                        self.services().options.generations.record_index_location(&entry.url, entry.digest.as_ref());
                         self.parse_metadata(&list.url, &entry).await;
                     }
                 }
@@ -162,7 +162,7 @@ impl Fetcher {
                     tracing::warn!(url = %entry.url, %error, "cannot parse the metadata; serving it unchanged");
                     let detail = format!("cannot parse the metadata; serving it unchanged: {error}");
                     let fault = Fault::malformed(entry.url.authority(), detail);
-                    self.handles().telemetry.failed(now, entry.url.as_str(), &fault);
+                    self.services().telemetry.count_and_record_failure(now, entry.url.as_str(), &fault);
                 }
             }
         }
@@ -190,6 +190,6 @@ pub(crate) fn freshness_state(expected: &ExpectedContent, entry: &Entry, now: Ti
     FreshnessState {
         unconfirmed_for: now.since(entry.confirmed_at()),
         immutable: expected.digest().is_some() && entry.digest.as_ref() == expected.digest(),
-        lifetime: packages::lifetime(&entry.head.headers).filter(|_| !has_lost_metadata),
+        lifetime: packages::declared_lifetime(&entry.head.headers).filter(|_| !has_lost_metadata),
     }
 }

@@ -10,26 +10,30 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::download::BUSY_DOWNLOADS;
 use super::*;
-use crate::config::{AllowedDestination, CacheSize, Freshness, OtherContent, Window};
+use crate::config::{AllowedDestination, CacheSize, Freshness, FreshnessWindow, OtherContent};
 use crate::family::Class;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::store::{self, Copies, Entry, Head, ObjectPlan, Watcher};
+use crate::store::{self, Copies, Entry, Head, ObjectPlan, StoreObserver};
 use crate::upstream::{ListenAddress, Request, Timeouts, UpstreamResponse};
 
 /// A timeout that no passing test reaches.
-const LONG: Duration = Duration::from_secs(600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Creates the services of a standalone node that caches in `dir` and may connect to loopback servers.
 pub(crate) fn services_in(dir: &TempDir, clock: &Clock) -> Services {
     let (dir, size) = (dir.path().to_owned(), CacheSize::Bytes(64 << 20));
-    let store = store::Options { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
+    let store = store::StoreOptions { dir, size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() };
     let allow = vec![AllowedDestination { net: "127.0.0.1/32".parse().unwrap(), port: None }];
     let config = config::Upstream { proxy: None, no_proxy: Vec::new(), allow, rate_limit: None };
     let upstreams = Upstreams::new(&config, ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
-    let freshness = Freshness { metadata: Window::Revalidate, package: Window::Revalidate, other: OtherContent::Pass };
+    let freshness = Freshness {
+        metadata: FreshnessWindow::Revalidate,
+        package: FreshnessWindow::Revalidate,
+        other: OtherContent::Pass,
+    };
     let repos = Arc::new(KnownRepositories::new(&BTreeMap::new()).unwrap());
-    let options = Options { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
+    let options = FetchOptions { name: "lab1".into(), freshness, repos, generations: Arc::default(), copy_rate: None };
     let store = Store::open(store).unwrap();
     Services::new(options, store, upstreams, Site::standalone(), Telemetry::new(None), clock.clone()).unwrap()
 }
@@ -42,7 +46,7 @@ fn fetcher_in(dir: &TempDir) -> Fetcher {
 async fn upstream_response(upstreams: &Upstreams, content: &[u8]) -> UpstreamResponse {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let timeout = Timeouts { connect: LONG, head: LONG, stall: LONG };
+    let timeout = Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
     let request = Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: timeout };
     let mut message = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", content.len()).into_bytes();
     message.extend_from_slice(content);
@@ -61,18 +65,19 @@ fn bytes_received_with_headers_are_readable_immediately() {
     let download = async {
         let dir = tempfile::tempdir().unwrap();
         let (fetcher, content) = (fetcher_in(&dir), vec![7; 300_000]);
-        let response = upstream_response(&fetcher.handles().upstreams, &content).await;
+        let response = upstream_response(&fetcher.services().upstreams, &content).await;
         // Occupy the only blocking thread, so that the download cannot continue in the background.
         let (release, held) = mpsc::channel::<()>();
-        let holding = tasks::blocking("hold", move || held.recv());
+        let holding = tasks::run_blocking("hold", move || held.recv());
         let (url, total) = (response.url.clone(), response.body.length());
         let head = Head { status: StatusCode::OK, headers: HeaderMap::new() };
         let class = Class::Package;
         let plan =
             ObjectPlan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
-        let new_download = NewDownload::new(plan, Source::Upstream(Box::new(response)), vec![url], HeaderMap::new());
-        let Ok(download) = fetcher.start(new_download) else { panic!("not begun") };
-        let first = download.reader().ready(0..u64::MAX).expect("a piece is there");
+        let new_download =
+            NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+        let Ok(download) = fetcher.start_download(new_download) else { panic!("not begun") };
+        let first = download.reader().ready_bytes(0..u64::MAX).expect("a piece is there");
         assert!(
             first == content[..first.len()] && first.len() < content.len(),
             "{}: the rest is for later",
@@ -80,9 +85,9 @@ fn bytes_received_with_headers_are_readable_immediately() {
         );
         drop(release);
         assert!(holding.await.unwrap().is_err());
-        download.completed().await;
+        download.wait_for_completion().await;
         assert_eq!(download.entry().unwrap().size, 300_000);
-        assert_eq!(download.reader().ready(0..300_000).unwrap(), content);
+        assert_eq!(download.reader().ready_bytes(0..300_000).unwrap(), content);
     };
     runtime.block_on(async { tasks::spawn("test", download).await }).unwrap();
 }
@@ -101,21 +106,21 @@ async fn read_range_start(stream: &mut TcpStream) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn late_side_request_does_not_overwrite_received_bytes() {
-    const TOTAL: usize = 4_000_000;
-    const ASIDE: usize = 2_000_000;
-    const NEARLY: usize = TOTAL - 1000;
+    const TOTAL_BYTES: usize = 4_000_000;
+    const FAR_OFFSET: usize = 2_000_000;
+    const NEAR_END_OFFSET: usize = TOTAL_BYTES - 1000;
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_in(&dir);
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}/a.rpm", server.local_addr().unwrap())).unwrap();
-    let timeout = Timeouts { connect: LONG, head: LONG, stall: LONG };
+    let timeout = Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
     let request =
         Request { method: Method::GET, url: url.clone(), headers: HeaderMap::new(), body: None, timeouts: timeout };
-    let upstreams = fetcher.handles().upstreams.clone();
+    let upstreams = fetcher.services().upstreams.clone();
     let fetched = tasks::spawn("fetch", async move { upstreams.fetch(request).await.unwrap() });
     let (mut main, _) = server.accept().await.unwrap();
     assert_eq!(read_range_start(&mut main).await, None);
-    let head = format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {TOTAL}\r\n\r\n");
+    let head = format!("HTTP/1.1 200 OK\r\nETag: \"1\"\r\nContent-Length: {TOTAL_BYTES}\r\n\r\n");
     main.write_all(head.as_bytes()).await.unwrap();
     main.write_all(&[1; 1000]).await.unwrap();
 
@@ -130,32 +135,40 @@ async fn late_side_request_does_not_overwrite_received_bytes() {
         digest: None,
         confirmed_at: None,
     };
-    let new_download = NewDownload::new(plan, Source::Upstream(Box::new(response)), vec![url], HeaderMap::new());
-    let Ok(download) = fetcher.start(new_download) else { panic!("not begun") };
+    let new_download =
+        NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+    let Ok(download) = fetcher.start_download(new_download) else { panic!("not begun") };
     // A reader far ahead triggers a side request, to which the server responds late.
     let mut ahead = download.reader();
-    let far = ASIDE as u64..TOTAL as u64;
-    let reading = tasks::spawn("read", async move { ahead.next(far).await.unwrap().unwrap() });
+    let far = FAR_OFFSET as u64..TOTAL_BYTES as u64;
+    let reading = tasks::spawn("read", async move { ahead.next_chunk(far).await.unwrap().unwrap() });
     let (mut aside, _) = server.accept().await.unwrap();
-    assert_eq!(read_range_start(&mut aside).await, Some(ASIDE as u64));
-    main.write_all(&vec![1; NEARLY - 1000]).await.unwrap();
+    assert_eq!(read_range_start(&mut aside).await, Some(FAR_OFFSET as u64));
+    main.write_all(&vec![1; NEAR_END_OFFSET - 1000]).await.unwrap();
     assert!(reading.await.unwrap().iter().all(|byte| *byte == 1));
-    until(&download, || download.growing.present_until(0) == NEARLY as u64).await;
+    wait_until(&download, || download.partial.present_until(0) == NEAR_END_OFFSET as u64).await;
 
-    let range = format!("Content-Range: bytes {ASIDE}-{}/{TOTAL}\r\nContent-Length: {}", TOTAL - 1, TOTAL - ASIDE);
+    let range = format!(
+        "Content-Range: bytes {FAR_OFFSET}-{}/{TOTAL_BYTES}\r\nContent-Length: {}",
+        TOTAL_BYTES - 1,
+        TOTAL_BYTES - FAR_OFFSET
+    );
     let head = format!("HTTP/1.1 206 Partial Content\r\nETag: \"1\"\r\n{range}\r\n\r\n");
     aside.write_all(head.as_bytes()).await.unwrap();
     // The node may close the connection as soon as it sees that it already has these bytes.
-    let _ = aside.write_all(&vec![2; NEARLY - ASIDE]).await;
+    let _ = aside.write_all(&vec![2; NEAR_END_OFFSET - FAR_OFFSET]).await;
     drop(aside);
-    until(&download, || download.side.lock().in_progress.is_empty()).await;
-    main.write_all(&[1; TOTAL - NEARLY]).await.unwrap();
-    download.completed().await;
+    wait_until(&download, || download.side.lock().in_progress.is_empty()).await;
+    main.write_all(&[1; TOTAL_BYTES - NEAR_END_OFFSET]).await.unwrap();
+    download.wait_for_completion().await;
     assert!(download.entry().is_some());
-    assert!(download.reader().ready(0..TOTAL as u64).unwrap().iter().all(|byte| *byte == 1), "as they were hashed");
+    assert!(
+        download.reader().ready_bytes(0..TOTAL_BYTES as u64).unwrap().iter().all(|byte| *byte == 1),
+        "as they were hashed"
+    );
 }
 
-async fn until(download: &Download, is_so: impl Fn() -> bool) {
+async fn wait_until(download: &Download, is_so: impl Fn() -> bool) {
     while !is_so() {
         download.wait_for_update().await;
     }
@@ -164,11 +177,11 @@ async fn until(download: &Download, is_so: impl Fn() -> bool) {
 /// Simulates a disk that blocks every commit until the test releases it.
 struct BusyDisk(Mutex<mpsc::Receiver<()>>);
 
-impl Watcher for BusyDisk {
-    fn stored(&self, _: &Entry) {
+impl StoreObserver for BusyDisk {
+    fn on_stored(&self, _: &Entry) {
         let _ = self.0.lock().recv();
     }
-    fn removed(&self, _: &KeyHash) {}
+    fn on_removed(&self, _: &KeyHash) {}
     fn is_alone(&self) -> bool {
         true
     }
@@ -183,24 +196,25 @@ impl Watcher for BusyDisk {
 /// Each thread uses 1 to 2 MiB. Without a limit, a fast client could leave one thread per file waiting for the disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
-    const FILES: usize = 3 * BUSY_DOWNLOADS;
+    const FILE_COUNT: usize = 3 * BUSY_DOWNLOADS;
     let dir = tempfile::tempdir().unwrap();
     let fetcher = fetcher_in(&dir);
     let (go_on, wait) = mpsc::channel();
-    fetcher.handles().store.set_watcher(Arc::new(BusyDisk(Mutex::new(wait))));
+    fetcher.services().store.set_watcher(Arc::new(BusyDisk(Mutex::new(wait))));
     let mut begun = Vec::new();
-    for file in 0..FILES {
-        let response = upstream_response(&fetcher.handles().upstreams, format!("file {file}").as_bytes()).await;
+    for file in 0..FILE_COUNT {
+        let response = upstream_response(&fetcher.services().upstreams, format!("file {file}").as_bytes()).await;
         let (url, total) = (response.url.clone(), response.body.length());
         let (class, head) = (Class::Package, Head { status: StatusCode::OK, headers: HeaderMap::new() });
         let plan =
             ObjectPlan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
-        let new_download = NewDownload::new(plan, Source::Upstream(Box::new(response)), vec![url], HeaderMap::new());
-        let Ok(download) = fetcher.start(new_download) else { panic!("not begun") };
-        until(&download, || download.is_complete()).await;
+        let new_download =
+            NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
+        let Ok(download) = fetcher.start_download(new_download) else { panic!("not begun") };
+        wait_until(&download, || download.is_complete()).await;
         begun.push(download);
     }
-    let readable = begun.iter().filter(|download| download.reader().ready(0..4).is_some()).count();
+    let readable = begun.iter().filter(|download| download.reader().ready_bytes(0..4).is_some()).count();
     assert_eq!(readable, BUSY_DOWNLOADS, "the others get theirs when it has landed");
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let threads =
@@ -208,7 +222,7 @@ async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
     assert!(threads < 2 * COMMIT_THREADS_MAX + 32, "{threads}");
     drop(go_on);
     for download in begun {
-        download.completed().await;
+        download.wait_for_completion().await;
         assert!(download.entry().is_some());
     }
 }

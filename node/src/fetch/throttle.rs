@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Download;
-use crate::os::rate::Limiter;
+use crate::os::rate::RateLimiter;
 
 /// Longest pause in prefetching while clients download from upstream. After a longer pause the server might close the
 /// connection.
@@ -16,24 +16,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The throttle that all prefetch downloads share.
 #[derive(Debug)]
 pub struct PrefetchThrottle {
-    limiter: Limiter,
+    limiter: RateLimiter,
     is_open: watch::Sender<bool>,
 }
 
 impl PrefetchThrottle {
     /// Creates a throttle with a combined rate limit. `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
-        Self { limiter: Limiter::new(bytes_per_second), is_open: watch::Sender::new(true) }
+        Self { limiter: RateLimiter::new(bytes_per_second), is_open: watch::Sender::new(true) }
     }
 
     /// Resumes or pauses all throttled downloads.
-    pub fn open(&self, is_open: bool) {
+    pub fn set_open(&self, is_open: bool) {
         self.is_open.send_if_modified(|was| std::mem::replace(was, is_open) != is_open);
     }
 
     /// Accounts for `bytes` received, and waits until the download may continue.
-    async fn wait(&self, bytes: u64, clients_wait: impl Fn() -> bool) {
-        tokio::time::sleep(self.limiter.take(bytes, Instant::now())).await;
+    async fn wait_for_allowance(&self, bytes: u64, clients_wait: impl Fn() -> bool) {
+        tokio::time::sleep(self.limiter.reserve(bytes, Instant::now())).await;
         let yielded = async {
             while clients_wait() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -52,7 +52,7 @@ impl Download {
         tokio::select! {
             biased;
             () = self.wait_until(|| self.has_readers().then_some(())) => {}
-            () = throttle.wait(bytes, || self.fetcher.handles().downloads.has_waiting_clients()) => {}
+            () = throttle.wait_for_allowance(bytes, || self.fetcher.services().downloads.has_waiting_clients()) => {}
         }
     }
 }
@@ -67,7 +67,7 @@ mod tests {
         let throttle = PrefetchThrottle::new(Some(1000));
         let start = Instant::now();
         for _ in 0..10 {
-            throttle.wait(1000, || false).await;
+            throttle.wait_for_allowance(1000, || false).await;
         }
         let taken = start.elapsed().as_millis();
         assert!((9_500..=10_000).contains(&taken), "{taken} ms for 10,000 bytes at 1,000 a second");
@@ -75,20 +75,20 @@ mod tests {
         let throttle = PrefetchThrottle::new(None);
         let (start, busy) = (Instant::now(), Cell::new(10));
         throttle
-            .wait(1, || {
+            .wait_for_allowance(1, || {
                 busy.set(busy.get() - 1);
                 busy.get() > 0
             })
             .await;
         assert_eq!(start.elapsed(), 9 * POLL_INTERVAL, "until the clients have got theirs");
         let start = Instant::now();
-        throttle.wait(1, || true).await;
+        throttle.wait_for_allowance(1, || true).await;
         assert_eq!(start.elapsed(), YIELD_MAX);
 
-        throttle.open(false);
-        let closed = tokio::time::timeout(Duration::from_secs(3600), throttle.wait(1, || false)).await;
+        throttle.set_open(false);
+        let closed = tokio::time::timeout(Duration::from_secs(3600), throttle.wait_for_allowance(1, || false)).await;
         assert!(closed.is_err(), "nothing comes outside of the window");
-        let (opened, kept) = (async { throttle.open(true) }, throttle.wait(1, || false));
+        let (opened, kept) = (async { throttle.set_open(true) }, throttle.wait_for_allowance(1, || false));
         futures_util::future::join(kept, opened).await;
     }
 }

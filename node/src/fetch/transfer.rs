@@ -11,13 +11,13 @@ use tokio::time::Instant;
 
 use super::hasher::Hasher;
 use super::write_buffer::WriteBuffer;
-use super::{Download, Source};
+use super::{Download, DownloadSource};
 use crate::fault::{Cause, Fault};
 use crate::rules::resume::{self, BodyPosition};
 use crate::store::PartialObject;
 
 /// If a server is silent for this long, the remainder is also requested on a second connection.
-const PAUSE: Duration = Duration::from_secs(5);
+const PAUSE_DURATION: Duration = Duration::from_secs(5);
 
 /// During a continuous transfer, readers are notified after this many bytes, because each notification costs two
 /// context switches. It equals the amount that is sent to a client at once.
@@ -29,7 +29,7 @@ const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A response body that is being received.
 pub(super) struct Transfer {
-    pub(super) source: Source,
+    pub(super) source: DownloadSource,
     /// The range of the content that the body covers.
     pub(super) part: BodyPosition,
     /// Up to this offset, the body overlaps bytes that are already present. A difference means that the version has
@@ -43,8 +43,13 @@ impl Transfer {
     pub(super) async fn run(mut self, download: &Download, hasher: &Hasher) -> Result<Option<u64>, Fault> {
         download.set_source(self.source.via());
         let at = self.part.at;
-        let mut received =
-            PendingWrites { download, hasher, buffer: WriteBuffer::at(at), shown: at, shown_at: Instant::now() };
+        let mut received = PendingWrites {
+            download,
+            hasher,
+            buffer: WriteBuffer::starting_at(at),
+            notified_until: at,
+            shown_at: Instant::now(),
+        };
         let ended = self.receive(&mut received).await;
         received.write_all()?;
         ended
@@ -52,20 +57,20 @@ impl Transfer {
 
     async fn receive(&mut self, received: &mut PendingWrites<'_>) -> Result<Option<u64>, Fault> {
         let (download, host) = (received.download, self.source.host());
-        let total = download.growing.total();
+        let total = download.partial.total();
         let mut has_begun = false;
         loop {
-            let next = self.next(download, received.buffer.end);
+            let next = self.next_chunk(download, received.buffer.end);
             let Some(mut chunk) = received.flush_while_waiting(next).await?? else { break };
             download.report_progress();
             let buffer = &mut received.buffer;
-            buffer.skip(self.compare(&download.growing, buffer.end, &mut chunk, &host)?);
+            buffer.skip(self.compare_overlap(&download.partial, buffer.end, &mut chunk, &host)?);
             if chunk.is_empty() {
                 continue;
             }
             let fits = chunk.len().min(usize::try_from(download.writable_at(buffer.end)).unwrap_or(usize::MAX));
             buffer.push(chunk.split_to(fits));
-            received.write_what_is_due()?;
+            received.write_due_bytes()?;
             if !std::mem::replace(&mut has_begun, true) {
                 // Yield to the reader that waits for the first chunk, because it may run on this thread.
                 received.notify_readers();
@@ -83,7 +88,7 @@ impl Transfer {
                 received.flush_while_waiting(download.wait_for_reader()).await??;
             }
         }
-        let (end, has_end) = (received.buffer.end, self.source.has_end() || download.plan().digest.is_some());
+        let (end, has_end) = (received.buffer.end, self.source.has_known_end() || download.plan().digest.is_some());
         match (total, self.part.total) {
             (None, _) if self.part.total.map_or(has_end, |total| end >= total) => Ok(Some(end)),
             (None, None) => {
@@ -96,31 +101,31 @@ impl Transfer {
 
     /// Returns the next chunk. If a server stalls, a side request races it for the remainder. The stalled connection
     /// stays open, because the server may stall for everyone and may not support ranges.
-    async fn next(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
-        let is_peer = matches!(self.source, Source::Peer(_));
-        let mut chunk = pin!(self.source.chunk(Some(&download.fetcher.handles().telemetry)));
+    async fn next_chunk(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
+        let is_peer = matches!(self.source, DownloadSource::Peer(_));
+        let mut chunk = pin!(self.source.next_chunk(Some(&download.fetcher.services().telemetry)));
         if is_peer {
             return chunk.await;
         }
-        if let Ok(chunk) = tokio::time::timeout(PAUSE, &mut chunk).await {
+        if let Ok(chunk) = tokio::time::timeout(PAUSE_DURATION, &mut chunk).await {
             return chunk;
         }
         download.request_rest(at);
         tokio::select! {
             chunk = chunk => chunk,
-            () = download.wait_until(|| (download.growing.present_until(at) > at).then_some(())) => Ok(None),
+            () = download.wait_until(|| (download.partial.present_until(at) > at).then_some(())) => Ok(None),
         }
     }
 
-    /// Removes the bytes that are already present from the front of `chunk`, which starts at offset `at`, and returns
-    /// their number. Fails if they differ from the file.
-    fn compare(&self, growing: &PartialObject, at: u64, chunk: &mut Bytes, host: &str) -> Result<u64, Fault> {
-        let known = usize::try_from(self.compare_until.saturating_sub(at)).unwrap_or(usize::MAX).min(chunk.len());
-        let theirs = chunk.split_to(known);
-        if known > 0 && growing.bytes(at..at + known as u64)? != theirs {
+    /// Removes the bytes that are already present from the front of `chunk`, which starts at offset `at`,
+    /// and returns their number. Fails if they differ from the file.
+    fn compare_overlap(&self, partial: &PartialObject, at: u64, chunk: &mut Bytes, host: &str) -> Result<u64, Fault> {
+        let overlap = usize::try_from(self.compare_until.saturating_sub(at)).unwrap_or(usize::MAX).min(chunk.len());
+        let theirs = chunk.split_to(overlap);
+        if overlap > 0 && partial.read_bytes(at..at + overlap as u64)? != theirs {
             return Err(Fault::new(Cause::Changed { host: host.into() }));
         }
-        Ok(known as u64)
+        Ok(overlap as u64)
     }
 }
 
@@ -130,16 +135,16 @@ struct PendingWrites<'a> {
     hasher: &'a Hasher,
     buffer: WriteBuffer,
     /// The offset up to which readers were last notified.
-    shown: u64,
+    notified_until: u64,
     shown_at: Instant,
 }
 
 impl PendingWrites<'_> {
-    fn write_what_is_due(&mut self) -> Result<(), Fault> {
-        while let Some(end) = self.buffer.due() {
+    fn write_due_bytes(&mut self) -> Result<(), Fault> {
+        while let Some(end) = self.buffer.due_until() {
             self.write_until(end)?;
         }
-        if should_notify(self.buffer.start - self.shown, self.shown_at.elapsed()) {
+        if should_notify(self.buffer.start - self.notified_until, self.shown_at.elapsed()) {
             self.notify_readers();
         }
         Ok(())
@@ -152,8 +157,8 @@ impl PendingWrites<'_> {
     }
 
     fn notify_readers(&mut self) {
-        if self.shown < self.buffer.start {
-            (self.shown, self.shown_at) = (self.buffer.start, Instant::now());
+        if self.notified_until < self.buffer.start {
+            (self.notified_until, self.shown_at) = (self.buffer.start, Instant::now());
             self.download.updates.notify_waiters();
         }
     }
@@ -164,9 +169,9 @@ impl PendingWrites<'_> {
         if parts.is_empty() {
             return Ok(());
         }
-        let written = self.download.growing.write_parts_at(start, &parts)?;
+        let written = self.download.partial.write_parts_at(start, &parts)?;
         // If a faster side request wrote these bytes first, the hasher must read them from the file.
-        self.hasher.written(start, if written { &parts } else { &[] })
+        self.hasher.hash_written(start, if written { &parts } else { &[] })
     }
 
     /// Awaits `work`, first flushing the buffer if `work` is not ready immediately.
@@ -190,7 +195,7 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
     if let Some(peer) = download.request_from_peers(&gap).await {
         tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "resuming a download");
         let part = BodyPosition { at: gap.start, total: None };
-        return Ok(Transfer { source: Source::Peer(Box::new(peer)), part, compare_until: gap.start });
+        return Ok(Transfer { source: DownloadSource::Peer(Box::new(peer)), part, compare_until: gap.start });
     }
     if download.options.is_copy && !download.has_readers() {
         return Err(Fault::internal("no peer has the rest of the file being replicated"));
@@ -203,12 +208,12 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
     let same_source = download.began_with(source);
     let (response, part) = download.request_range(url, download.version(), &request, same_source).await?;
     tracing::info!(url = %download.plan().url, from = part.at, source = %url, "resuming a download");
-    Ok(Transfer { source: Source::Upstream(Box::new(response)), part, compare_until: gap.start })
+    Ok(Transfer { source: DownloadSource::Upstream(Box::new(response)), part, compare_until: gap.start })
 }
 
 /// Builds the range request for `gap` to the upstream URL with index `source`.
 pub(super) fn gap_request(download: &Download, gap: &Range<u64>, source: usize) -> resume::RangeRequest {
-    let end = download.growing.total().filter(|total| gap.end != *total).map(|_| gap.end);
+    let end = download.partial.total().filter(|total| gap.end != *total).map(|_| gap.end);
     resume::range_request(download.version(), gap.start, end, download.began_with(source))
 }
 

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use crate::store::WRITE_MAX;
 
 /// Up to this many bytes at the start of a download are written immediately.
-const FIRST: u64 = 64 * 1024;
+const FIRST_WRITE_BYTES: u64 = 64 * 1024;
 
 /// Fast downloads are written in aligned blocks of this many bytes.
-const BLOCK: u64 = WRITE_MAX as u64;
+const BLOCK_BYTES: u64 = WRITE_MAX as u64;
 
 /// Maximum number of chunks in one write call.
 const PARTS_MAX: usize = 64;
@@ -26,7 +26,7 @@ pub(super) struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    pub(super) fn at(start: u64) -> Self {
+    pub(super) fn starting_at(start: u64) -> Self {
         Self { start, end: start, parts: VecDeque::new() }
     }
 
@@ -47,10 +47,10 @@ impl WriteBuffer {
     }
 
     /// Returns the offset up to which the buffer should be written now, if any.
-    pub(super) fn due(&self) -> Option<u64> {
-        let block = (self.start / BLOCK + 1) * BLOCK;
+    pub(super) fn due_until(&self) -> Option<u64> {
+        let block = (self.start / BLOCK_BYTES + 1) * BLOCK_BYTES;
         let end = match self.start {
-            0 => FIRST.min(self.end),
+            0 => FIRST_WRITE_BYTES.min(self.end),
             _ if self.end >= block => block,
             _ if self.parts.len() >= PARTS_MAX => self.end,
             _ => return None,
@@ -84,13 +84,13 @@ mod tests {
 
         #[test]
         fn chunks_of_any_size_are_written_in_order_and_in_blocks(
-            start in prop_oneof![Just(0), 0..3 * BLOCK],
+            start in prop_oneof![Just(0), 0..3 * BLOCK_BYTES],
             sizes in prop::collection::vec(prop_oneof![0..200_usize, 0..200_usize, 1000..700_000_usize], 1..100),
         ) {
             // The pattern's length is prime, so misplaced bytes are unlikely to match by accident.
             let pattern: Vec<u8> = (0..65_537_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
             let mut content = Bytes::from(pattern.repeat(1100));
-            let mut buffer = WriteBuffer::at(start / 2);
+            let mut buffer = WriteBuffer::starting_at(start / 2);
             buffer.skip(start - start / 2);
             let mut written = Vec::new();
             let mut write = |buffer: &mut WriteBuffer, end| {
@@ -102,12 +102,12 @@ mod tests {
             let sent = content.clone();
             for size in sizes {
                 buffer.push(content.split_to(size));
-                while let Some(end) = buffer.due() {
-                    prop_assert!(end % BLOCK == 0 || buffer.start == 0 || buffer.parts.len() == PARTS_MAX);
-                    prop_assert!(end.div_ceil(BLOCK) == buffer.start / BLOCK + 1, "within one block");
+                while let Some(end) = buffer.due_until() {
+                    prop_assert!(end % BLOCK_BYTES == 0 || buffer.start == 0 || buffer.parts.len() == PARTS_MAX);
+                    prop_assert!(end.div_ceil(BLOCK_BYTES) == buffer.start / BLOCK_BYTES + 1, "within one block");
                     write(&mut buffer, end);
                 }
-                prop_assert!(buffer.end - buffer.start < BLOCK && buffer.parts.len() < PARTS_MAX);
+                prop_assert!(buffer.end - buffer.start < BLOCK_BYTES && buffer.parts.len() < PARTS_MAX);
             }
             let end = buffer.end;
             write(&mut buffer, end);

@@ -25,7 +25,7 @@ use crate::fetch::{FetchOutcome, FetchRequest, SmallResponse, read_small_respons
 use crate::os::tasks;
 use crate::proxy::{ClientRequest, DerivedEntry, Proxy, ProxyResponse};
 use crate::repository::ResolvedUrl;
-use crate::rules::version::conditions;
+use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
 use crate::store::{Entry, ObjectPlan};
 use crate::telemetry::Outcome;
@@ -107,8 +107,8 @@ async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fa
 async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyResponse>, Fault> {
     let form = page_format(&request.headers).unwrap_or(HTML);
     // The JSON and HTML pages are cached separately, so that neither replaces the other.
-    let key = if form == JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.name(&request.url)?;
-    let (store, fetcher) = (&proxy.handles().store, &proxy.fetcher);
+    let key = if form == JSON { DerivedEntry::JsonPage } else { DerivedEntry::HtmlPage }.url_for(&request.url)?;
+    let (store, fetcher) = (&proxy.services().store, &proxy.fetcher);
     let wanted = ExpectedContent { class: Class::MutableMetadata, selector: VersionSelector::Current };
     let cached = store.lookup(key.key_hash()).await.unwrap_or_default();
     let named = ResolvedUrl { key, sources: vec![request.url.clone()] };
@@ -122,7 +122,7 @@ async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyR
             proxy.small_response(request, &with_rewritten_links(proxy, response, Some(request.url.clone())).await?),
         ));
     }
-    let (waiter, leader) = fetcher.enter(&fetch);
+    let (waiter, leader) = fetcher.join_or_lead(&fetch);
     let (asking, own) = (proxy.clone(), fetch.clone());
     let work = leader.map(|leader| {
         async move {
@@ -132,23 +132,23 @@ async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyR
         }
         .boxed()
     });
-    let (fetched, has_joined) = tasks::alongside("fetch", work, waiter.outcome()).await;
+    let (fetched, has_joined) = tasks::run_alongside("fetch", work, waiter.wait_for_outcome()).await;
     let max = page::OUTPUT_MAX as u64;
     let (entry, outcome) = match fetched {
-        FetchOutcome::Small(response) => return Ok(Some(proxy.small_response(request, &response))),
+        FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.small_response(request, &response))),
         FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
         FetchOutcome::Replaced(entry) => {
             (Some(entry), if has_joined { Outcome::Collapsed } else { Outcome::RefreshModified })
         }
-        FetchOutcome::Completed => (store.lookup(fetch.key).await?, Outcome::Collapsed),
+        FetchOutcome::AlreadyStored => (store.lookup(fetch.key).await?, Outcome::Collapsed),
         FetchOutcome::Stale(_) => (cached, Outcome::Stale),
         // Another request found the index down, and is downloading the page from a peer.
-        FetchOutcome::Download(download) => {
-            return proxy.buffered_reply(request, &download, Outcome::Stale, max).await.map(Some);
+        FetchOutcome::Downloading(download) => {
+            return proxy.buffered_response(request, &download, Outcome::Stale, max).await.map(Some);
         }
         FetchOutcome::Failed(fault) => {
             let download = fetcher.fetch_only_from_peers(&fetch).await.ok_or(fault)?;
-            return proxy.buffered_reply(request, &download, Outcome::Stale, max).await.map(Some);
+            return proxy.buffered_response(request, &download, Outcome::Stale, max).await.map(Some);
         }
         _ => (None, Outcome::Error),
     };
@@ -165,13 +165,13 @@ async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyR
 async fn fetch_page(proxy: &Proxy, fetch: &FetchRequest, form: &'static str) -> FetchOutcome {
     let cached = fetch.cached.clone();
     let failed = |fault| if fetch.cached.is_some() { FetchOutcome::Stale(fault) } else { FetchOutcome::Failed(fault) };
-    let known = cached.as_ref().map(|entry| conditions(&entry.head.headers)).unwrap_or_default();
+    let known = cached.as_ref().map(|entry| conditional_headers(&entry.head.headers)).unwrap_or_default();
     let response = match request_page(proxy, fetch, form, known).await {
         Ok(response) => response,
         Err(fault) => return failed(fault),
     };
     if let (StatusCode::NOT_MODIFIED, Some(entry)) = (response.status, &cached) {
-        proxy.handles().store.mark_revalidated(entry, None);
+        proxy.services().store.mark_revalidated(entry, None);
         return FetchOutcome::Revalidated;
     }
     if response.status.is_server_error() || response.status == StatusCode::TOO_MANY_REQUESTS {
@@ -183,7 +183,7 @@ async fn fetch_page(proxy: &Proxy, fetch: &FetchRequest, form: &'static str) -> 
     };
     match cache_page(proxy, fetch, &page).await {
         Some(entry) => FetchOutcome::Replaced(entry),
-        None => FetchOutcome::Small(Arc::new(page)),
+        None => FetchOutcome::SmallResponse(Arc::new(page)),
     }
 }
 
@@ -193,7 +193,7 @@ async fn request_page(
     form: &'static str,
     more: HeaderMap,
 ) -> Result<UpstreamResponse, Fault> {
-    let mut headers = fetch.request_headers(&proxy.handles().hops);
+    let mut headers = fetch.request_headers(&proxy.services().hops);
     headers.insert(ACCEPT, HeaderValue::from_static(form));
     // Compression shrinks an index page to about a tenth of its size.
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
@@ -201,7 +201,7 @@ async fn request_page(
     let url =
         fetch.sources.first().cloned().ok_or_else(|| Fault::internal("the page does not belong to a package index"))?;
     let request = Request::new(Method::GET, url, headers);
-    proxy.handles().upstreams.fetch(request).await
+    proxy.services().upstreams.fetch(request).await
 }
 
 /// Reads a whole response, rewrites the page's links to point to this node, and records the checksums that it lists.
@@ -215,16 +215,16 @@ async fn with_rewritten_links(
         return read_small_response(response).await;
     }
     let (url, mut headers) = (response.url.clone(), std::mem::take(&mut response.headers));
-    let (text, end) = response.body.read(PAGE_MAX).await;
+    let (text, end) = response.body.read_up_to(PAGE_MAX).await;
     end?;
     let is_packed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
     headers.remove(CONTENT_LENGTH);
-    let page = tasks::blocking("read a page", move || {
+    let page = tasks::run_blocking("read a page", move || {
         let text = if is_packed { decompress(&text, &url)? } else { text };
         page::rewrite_links(&text, &url, private_to.as_ref()).map_err(|excess| over_limit(excess.to_string()))
     });
     let page = page.await.map_err(|panic| Fault::internal(panic.to_string()))??;
-    proxy.handles().options.generations.record_page_digests(page.digests);
+    proxy.services().options.generations.record_page_digests(page.digests);
     Ok(SmallResponse { status: response.status, headers, body: Bytes::from(page.text), via: response.via.to_string() })
 }
 
@@ -245,8 +245,8 @@ fn over_limit(detail: String) -> Fault {
 
 /// Caches a page for use while its index is down, if it is cacheable and there is enough disk space.
 async fn cache_page(proxy: &Proxy, fetch: &FetchRequest, page: &SmallResponse) -> Option<Arc<Entry>> {
-    packages::storable(&fetch.url, page.status, &page.headers).ok()?;
-    let head = packages::stored_head(&page.headers, proxy.handles().clock.now());
+    packages::check_storable(&fetch.url, page.status, &page.headers).ok()?;
+    let head = packages::stored_head(&page.headers, proxy.services().clock.now());
     let plan = ObjectPlan::new(fetch.url.clone(), fetch.key, fetch.expected.class, head, Some(page.body.len() as u64));
-    store_file(&proxy.handles().store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
+    store_file(&proxy.services().store, plan, std::io::Cursor::new(page.body.clone())).await.ok()
 }

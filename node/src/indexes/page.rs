@@ -6,7 +6,7 @@ use std::fmt;
 use std::ops::Range;
 
 use crate::content::{Algorithm, Digest, Url};
-use crate::upstream::{resolve, same_server};
+use crate::upstream::{resolve_reference, same_server};
 
 /// Maximum length of a rewritten page, in bytes. The same limit applies to the total length of the URLs that are
 /// processed to resolve its links, which bounds the CPU time.
@@ -60,7 +60,7 @@ pub(super) fn rewrite_links(text: &[u8], base: &Url, private_to: Option<&Url>) -
             return Err(Excess::Output);
         }
         let (address, fragment) = target.split_at(target.find('#').unwrap_or(target.len()));
-        let Some(url) = resolve(&base, address).filter(|_| !address.is_empty()) else { continue };
+        let Some(url) = resolve_reference(&base, address).filter(|_| !address.is_empty()) else { continue };
         // The base always leads to the node, because the rewritten links are relative to it.
         let bypasses = !is_base && private_to.is_some_and(|index| !same_server(index, &url));
         let address = if bypasses { url.to_string() } else { node_url(&url) };

@@ -20,7 +20,7 @@ impl Timestamp {
     }
 
     /// Subtracts `by` from this timestamp, saturating at 1970.
-    pub fn before(self, by: Duration) -> Self {
+    pub fn earlier_by(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(u64::try_from(by.as_millis()).unwrap_or(u64::MAX)))
     }
 
@@ -68,10 +68,10 @@ const STEP_MIN: u64 = 1000;
 
 /// The source of all timestamps in the program. Cloning it is cheap.
 #[derive(Debug, Clone)]
-pub struct Clock(Source);
+pub struct Clock(ClockSource);
 
 #[derive(Debug, Clone)]
-enum Source {
+enum ClockSource {
     System(Arc<MonotonicState>),
     Manual(Arc<AtomicU64>),
 }
@@ -115,40 +115,40 @@ fn uptime() -> u64 {
 }
 
 #[allow(clippy::disallowed_methods)] // Timestamps read the wall clock only through this function.
-fn wall() -> Timestamp {
+fn wall_clock() -> Timestamp {
     Timestamp::from_system_time(SystemTime::now())
 }
 
 impl Clock {
     /// Creates a clock that follows the system time.
     pub fn system() -> Self {
-        Self(Source::System(Arc::new(MonotonicState::new(uptime(), wall()))))
+        Self(ClockSource::System(Arc::new(MonotonicState::new(uptime(), wall_clock()))))
     }
 
     /// Creates a clock for tests that moves only when `advance` is called.
     pub fn manual(at: Timestamp) -> Self {
-        Self(Source::Manual(Arc::new(AtomicU64::new(at.0))))
+        Self(ClockSource::Manual(Arc::new(AtomicU64::new(at.0))))
     }
 
     /// Returns the current time for measuring ages. The value never decreases.
     pub fn now(&self) -> Timestamp {
         match &self.0 {
-            Source::System(running) => running.now(uptime(), wall),
-            Source::Manual(at) => Timestamp(at.load(Ordering::Relaxed)),
+            ClockSource::System(running) => running.now(uptime(), wall_clock),
+            ClockSource::Manual(at) => Timestamp(at.load(Ordering::Relaxed)),
         }
     }
 
     /// Returns the wall-clock time, for display and for times of day. Unlike `now`, it can jump backwards.
-    pub fn wall(&self) -> Timestamp {
+    pub fn wall_time(&self) -> Timestamp {
         match &self.0 {
-            Source::System(_) => wall(),
-            Source::Manual(_) => self.now(),
+            ClockSource::System(_) => wall_clock(),
+            ClockSource::Manual(_) => self.now(),
         }
     }
 
     /// Advances a manual clock. Has no effect on the system clock.
     pub fn advance(&self, by: Duration) {
-        if let Source::Manual(at) = &self.0 {
+        if let ClockSource::Manual(at) = &self.0 {
             at.fetch_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
         }
     }
@@ -174,8 +174,8 @@ impl HttpDate {
     }
 
     /// Formats the wall-clock time of `age` ago as an HTTP date.
-    pub fn before(age: Duration) -> String {
-        httpdate::fmt_http_date(wall().before(age).to_system_time())
+    pub fn earlier_by(age: Duration) -> String {
+        httpdate::fmt_http_date(wall_clock().earlier_by(age).to_system_time())
     }
 }
 
@@ -201,29 +201,34 @@ mod tests {
 
     #[test]
     fn time_spent_suspended_counts_towards_ages() {
-        const HOUR: u64 = 3_600_000;
-        let running = MonotonicState::new(5 * HOUR, Timestamp(100 * HOUR));
-        let before = running.now(5 * HOUR, || unreachable!("it has just been looked at"));
-        assert_eq!(running.now(13 * HOUR, || Timestamp(108 * HOUR)).since(before), Duration::from_secs(8 * 3600));
+        const HOUR_MILLIS: u64 = 3_600_000;
+        let running = MonotonicState::new(5 * HOUR_MILLIS, Timestamp(100 * HOUR_MILLIS));
+        let before = running.now(5 * HOUR_MILLIS, || unreachable!("it has just been looked at"));
+        assert_eq!(
+            running.now(13 * HOUR_MILLIS, || Timestamp(108 * HOUR_MILLIS)).since(before),
+            Duration::from_secs(8 * 3600)
+        );
         assert!(uptime() >= u64::try_from(clock_gettime(ClockId::Monotonic).tv_sec).unwrap() * 1000);
     }
 
     #[test]
     fn wall_clock_jumps_are_followed_forwards_but_not_backwards() {
-        const YEAR: u64 = 365 * 86_400_000;
+        const YEAR_MILLIS: u64 = 365 * 86_400_000;
         // The machine booted 30 seconds ago, and its wall clock still shows 1970.
         let running = MonotonicState::new(30_000, Timestamp(30_000));
         assert_eq!(running.now(31_500, || Timestamp(31_700)), Timestamp(31_500), "that is nothing");
-        assert_eq!(running.now(33_000, || Timestamp(56 * YEAR)), Timestamp(56 * YEAR));
-        assert_eq!(running.now(33_999, || unreachable!("once a second")), Timestamp(56 * YEAR + 999));
-        assert_eq!(running.now(35_000, || Timestamp(55 * YEAR)), Timestamp(56 * YEAR + 2000));
-        assert_eq!(running.now(37_000, || Timestamp(57 * YEAR)), Timestamp(57 * YEAR));
+        assert_eq!(running.now(33_000, || Timestamp(56 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS));
+        assert_eq!(running.now(33_999, || unreachable!("once a second")), Timestamp(56 * YEAR_MILLIS + 999));
+        assert_eq!(running.now(35_000, || Timestamp(55 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS + 2000));
+        assert_eq!(running.now(37_000, || Timestamp(57 * YEAR_MILLIS)), Timestamp(57 * YEAR_MILLIS));
     }
 
     #[test]
     fn http_date_before_subtracts_the_age() {
         let said = |age| {
-            Timestamp::from_system_time(httpdate::parse_http_date(&HttpDate::before(Duration::from_secs(age))).unwrap())
+            Timestamp::from_system_time(
+                httpdate::parse_http_date(&HttpDate::earlier_by(Duration::from_secs(age))).unwrap(),
+            )
         };
         let (earlier, now) = (said(1000), said(0));
         assert!(earlier + Duration::from_secs(1000) <= now);

@@ -7,32 +7,32 @@ use std::path::Path;
 use super::mapping::Mapping;
 
 /// The `f_type` that statfs(2) reports for tmpfs.
-const TMPFS: u64 = 0x0102_1994;
+const TMPFS_MAGIC: u64 = 0x0102_1994;
 
 /// The size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Space {
+pub struct DiskSpace {
     pub total: u64,
     /// Bytes available to unprivileged users.
     pub free: u64,
 }
 
-impl Space {
+impl DiskSpace {
     /// Returns the disk space that is always left free for other programs: 5% of the total, but at most 1 GiB.
-    pub fn reserve(&self) -> u64 {
+    pub fn reserved_bytes(&self) -> u64 {
         (self.total / 20).min(1 << 30)
     }
 }
 
 /// Returns the size and free space of the file system that contains `path`.
-pub fn space(path: &Path) -> io::Result<Space> {
+pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     let stat = rustix::fs::statvfs(path)?;
-    Ok(Space { total: stat.f_blocks * stat.f_frsize, free: stat.f_bavail * stat.f_frsize })
+    Ok(DiskSpace { total: stat.f_blocks * stat.f_frsize, free: stat.f_bavail * stat.f_frsize })
 }
 
 /// Returns whether `path` is on a tmpfs, where files consume memory.
 pub fn is_in_memory(path: &Path) -> bool {
-    rustix::fs::statfs(path).is_ok_and(|stat| u64::try_from(stat.f_type).is_ok_and(|kind| kind == TMPFS))
+    rustix::fs::statfs(path).is_ok_and(|stat| u64::try_from(stat.f_type).is_ok_and(|kind| kind == TMPFS_MAGIC))
 }
 
 /// Returns whether files in this directory can be memory-mapped, which some network and FUSE file systems do not

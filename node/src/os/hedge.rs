@@ -39,7 +39,7 @@ mod tests {
     use tokio::time::Instant;
 
     /// Runs attempts with the given durations. Returns the index and finishing time, in seconds, of each attempt.
-    async fn came(seconds: &[u64]) -> Vec<(usize, u64)> {
+    async fn completion_order(seconds: &[u64]) -> Vec<(usize, u64)> {
         let start = Instant::now();
         let ask = |(i, seconds): (usize, &u64)| {
             let time = Duration::from_secs(*seconds);
@@ -56,10 +56,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_attempt_keeps_running_while_the_next_one_starts() {
-        assert_eq!(came(&[]).await, []);
-        assert_eq!(came(&[20]).await, [(0, 20)]);
-        assert_eq!(came(&[0, 0, 0]).await, [(0, 0), (1, 0), (2, 0)], "each failure leads to the next at once");
-        assert_eq!(came(&[20, 1, 1]).await, [(1, 4), (2, 5), (0, 20)]);
-        assert_eq!(came(&[7, 7]).await, [(0, 7), (1, 10)]);
+        assert_eq!(completion_order(&[]).await, []);
+        assert_eq!(completion_order(&[20]).await, [(0, 20)]);
+        assert_eq!(
+            completion_order(&[0, 0, 0]).await,
+            [(0, 0), (1, 0), (2, 0)],
+            "each failure leads to the next at once"
+        );
+        assert_eq!(completion_order(&[20, 1, 1]).await, [(1, 4), (2, 5), (0, 20)]);
+        assert_eq!(completion_order(&[7, 7]).await, [(0, 7), (1, 10)]);
     }
 }

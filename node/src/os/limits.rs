@@ -8,7 +8,7 @@ const MEMORY_LIMITS: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_
 
 /// Returns the bytes of memory available to this process: the machine's RAM, or the lowest limit of an enclosing cgroup
 /// if that is smaller.
-pub fn memory() -> u64 {
+pub fn memory_limit() -> u64 {
     let read = |path: &Path| fs::read_to_string(path).ok();
     let kernel = rustix::system::sysinfo();
     let machine = (kernel.totalram as u64).saturating_mul(kernel.mem_unit.into());
@@ -80,7 +80,7 @@ impl CgroupHierarchy {
 mod tests {
     use super::*;
 
-    const UNIFIED: &str = "30 23 0:26 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n";
+    const CGROUP2_MOUNT: &str = "30 23 0:26 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw,nsdelegate\n";
 
     fn limit(groups: &str, mounts: &str, files: &[(&str, &str)]) -> Option<u64> {
         let read = |path: &Path| files.iter().find(|(name, _)| Path::new(name) == path).map(|(_, text)| (*text).into());
@@ -95,11 +95,11 @@ mod tests {
             ("/sys/fs/cgroup/system.slice/memory.max", "800\n"),
             ("/sys/fs/cgroup/other.slice/memory.max", "7\n"),
         ];
-        assert_eq!(limit("0::/system.slice/imirror.service\n", UNIFIED, &files), Some(800));
-        assert_eq!(limit("0::/system.slice/imirror.service\n", UNIFIED, &files[..2]), Some(900));
-        assert_eq!(limit("0::/\n", UNIFIED, &files), None);
+        assert_eq!(limit("0::/system.slice/imirror.service\n", CGROUP2_MOUNT, &files), Some(800));
+        assert_eq!(limit("0::/system.slice/imirror.service\n", CGROUP2_MOUNT, &files[..2]), Some(900));
+        assert_eq!(limit("0::/\n", CGROUP2_MOUNT, &files), None);
         // The process's cgroup is outside the visible part of the hierarchy.
-        assert_eq!(limit("0::/../x\n", UNIFIED, &[("/sys/fs/cgroup/memory.max", "5")]), Some(5));
+        assert_eq!(limit("0::/../x\n", CGROUP2_MOUNT, &[("/sys/fs/cgroup/memory.max", "5")]), Some(5));
     }
 
     #[test]
@@ -118,6 +118,6 @@ mod tests {
     #[test]
     fn total_memory_is_parsed_and_plausible() {
         assert_eq!(total_memory("MemTotal:        2048 kB\nMemFree: 1 kB\n"), Some(2 << 20));
-        assert!(memory() > 1 << 20);
+        assert!(memory_limit() > 1 << 20);
     }
 }

@@ -18,14 +18,14 @@ struct LoadSample {
 
 impl CpuLoad {
     /// Takes a sample and returns the load over the last few seconds, from 0 to 1. Call it about once per second.
-    pub fn now(&self) -> f64 {
+    pub fn current(&self) -> f64 {
         let (processor, at) = (cpu_time(ClockId::ProcessCPUTime), cpu_time(ClockId::Monotonic));
         let mut last = self.0.lock();
         let part = match *last {
             Some(last) if at > last.at => {
                 let processors = std::thread::available_parallelism().map_or(1, usize::from) as f64;
                 let used = processor.saturating_sub(last.cpu_time).as_secs_f64();
-                smoothed(last.part, used / ((at - last.at).as_secs_f64() * processors))
+                smooth_load(last.part, used / ((at - last.at).as_secs_f64() * processors))
             }
             Some(last) => last.part,
             None => 0.0,
@@ -36,7 +36,7 @@ impl CpuLoad {
 }
 
 /// Computes an exponential moving average in which the new sample has a weight of one half.
-fn smoothed(before: f64, now: f64) -> f64 {
+fn smooth_load(before: f64, now: f64) -> f64 {
     (before + now.clamp(0.0, 1.0)) / 2.0
 }
 
@@ -51,11 +51,11 @@ mod tests {
 
     #[test]
     fn load_is_smoothed_and_stays_between_zero_and_one() {
-        assert_eq!(smoothed(0.0, 1.0), 0.5);
-        assert_eq!(smoothed(0.5, 7.0), 0.75);
-        assert_eq!(smoothed(0.5, 0.0), 0.25);
+        assert_eq!(smooth_load(0.0, 1.0), 0.5);
+        assert_eq!(smooth_load(0.5, 7.0), 0.75);
+        assert_eq!(smooth_load(0.5, 0.0), 0.25);
         let cpu_load = CpuLoad::default();
-        assert_eq!(cpu_load.now(), 0.0, "nothing is known yet");
-        assert!((0.0..=1.0).contains(&cpu_load.now()));
+        assert_eq!(cpu_load.current(), 0.0, "nothing is known yet");
+        assert!((0.0..=1.0).contains(&cpu_load.current()));
     }
 }

@@ -22,7 +22,7 @@ use rustix::mm::{MapFlags, ProtFlags};
 
 /// The system call number of `cachestat(2)`, available since Linux 6.5. The number is the same on all architectures
 /// that Rust's standard library supports.
-const CACHESTAT: libc::c_long = 451;
+const SYS_CACHESTAT: libc::c_long = 451;
 
 /// A read-only mapping of a file, together with the open file. `base` is null if nothing is mapped.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Mapping {
     /// Maps the first `len` bytes of the file, and fails if the file is shorter. An empty mapping has no address.
     pub fn new(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = checked_len(&file, len)?;
-        let base = map(&file, len)?;
+        let base = map_file(&file, len)?;
         Ok(Arc::new(Self { base, len, file }))
     }
 
@@ -50,14 +50,14 @@ impl Mapping {
     /// process is limited.
     pub fn new_or_unmapped(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = checked_len(&file, len)?;
-        let base = map(&file, len).unwrap_or(std::ptr::null_mut());
+        let base = map_file(&file, len).unwrap_or(std::ptr::null_mut());
         Ok(Arc::new(Self { base, len, file }))
     }
 
     /// Like `new`, but copies the contents into memory if the file cannot be mapped.
     pub fn new_or_copy(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = checked_len(&file, len)?;
-        let base = map(&file, len).or_else(|_| copy(&file, len))?;
+        let base = map_file(&file, len).or_else(|_| copy_into_memory(&file, len))?;
         Ok(Arc::new(Self { base, len, file }))
     }
 
@@ -83,7 +83,7 @@ impl Mapping {
     pub fn bytes(self: &Arc<Self>, range: Range<u64>) -> Bytes {
         match (usize::try_from(range.start), usize::try_from(range.end)) {
             (Ok(start), Ok(end)) if start < end && end <= self.as_slice().len() => {
-                let mut bytes = Bytes::from_owner(Slice(self.clone()));
+                let mut bytes = Bytes::from_owner(MappedSlice(self.clone()));
                 bytes.truncate(end);
                 bytes.advance(start);
                 bytes
@@ -110,7 +110,9 @@ impl Mapping {
         let page = rustix::param::page_size() as u64;
         match self.cached_pages(&range) {
             Some(cached) => cached >= range.end.div_ceil(page) - range.start / page,
-            None => samples(range).all(|at| usize::try_from(at).is_ok_and(|at| self.is_up_to_date(&(at..at + 1)))),
+            None => {
+                sample_offsets(range).all(|at| usize::try_from(at).is_ok_and(|at| self.is_up_to_date(&(at..at + 1))))
+            }
         }
     }
 
@@ -127,7 +129,7 @@ impl Mapping {
         let mut result = [0_u64; 5];
         let file = self.file.as_raw_fd();
         // SAFETY: both arrays have the size of the kernel's structures and outlive the call.
-        let done = unsafe { libc::syscall(CACHESTAT, file, request.as_ptr(), result.as_mut_ptr(), 0) };
+        let done = unsafe { libc::syscall(SYS_CACHESTAT, file, request.as_ptr(), result.as_mut_ptr(), 0) };
         if done != 0 {
             IS_KNOWN.store(false, Ordering::Relaxed);
             return None;
@@ -204,7 +206,7 @@ fn checked_len(file: &File, len: u64) -> io::Result<usize> {
     usize::try_from(len).map_err(|_| io::ErrorKind::FileTooLarge.into())
 }
 
-fn map(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void> {
+fn map_file(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void> {
     if len == 0 {
         return Ok(std::ptr::null_mut());
     }
@@ -212,7 +214,7 @@ fn map(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void> {
     Ok(unsafe { rustix::mm::mmap(std::ptr::null_mut(), len, ProtFlags::READ, MapFlags::SHARED, file, 0)? })
 }
 
-fn copy(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void> {
+fn copy_into_memory(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void> {
     let protection = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: the kernel chooses the address of the new mapping, so it cannot overlap existing memory.
     let base = unsafe { rustix::mm::mmap_anonymous(std::ptr::null_mut(), len, protection, MapFlags::PRIVATE)? };
@@ -226,14 +228,14 @@ fn copy(file: &File, len: usize) -> io::Result<*mut std::ffi::c_void> {
 }
 
 /// Returns the offsets at which to sample the range: one every 256 KiB, and the last byte.
-fn samples(range: Range<u64>) -> impl Iterator<Item = u64> {
+fn sample_offsets(range: Range<u64>) -> impl Iterator<Item = u64> {
     let last = range.end.checked_sub(1).filter(|last| *last >= range.start);
     range.step_by(256 * 1024).chain(last)
 }
 
-struct Slice(Arc<Mapping>);
+struct MappedSlice(Arc<Mapping>);
 
-impl AsRef<[u8]> for Slice {
+impl AsRef<[u8]> for MappedSlice {
     fn as_ref(&self) -> &[u8] {
         self.0.as_slice()
     }
@@ -301,7 +303,7 @@ mod tests {
         assert!(!unmapped.is_mapped() && unmapped.bytes(0..10).is_empty() && unmapped.read(0..10).is_err());
         assert!(!unmapped.is_resident(0..10) && !unmapped.is_up_to_date(&(0..10)));
         assert_eq!(unmapped.offset_of(std::ptr::without_provenance(3)), None);
-        let base = copy(&file, 10).unwrap();
+        let base = copy_into_memory(&file, 10).unwrap();
         let copied = Arc::new(Mapping { base, len: 10, file });
         assert_eq!((copied.read(2..5).unwrap(), copied.bytes(7..10)), (&b"234"[..], Bytes::from_static(b"789")));
     }

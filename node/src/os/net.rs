@@ -26,7 +26,7 @@ pub fn listen_tcp(address: SocketAddr) -> io::Result<tokio::net::TcpListener> {
         tokio::net::TcpListener::from_std(socket.into())
     };
     match listen(address) {
-        Err(e) if address.is_ipv6() && address.ip().is_unspecified() && no_ipv6(&e) => {
+        Err(e) if address.is_ipv6() && address.ip().is_unspecified() && is_ipv6_unavailable(&e) => {
             listen(SocketAddr::new(IpAddr::from([0, 0, 0, 0]), address.port()))
         }
         other => other,
@@ -53,7 +53,7 @@ pub fn inherited_tcp() -> io::Result<Option<std::net::TcpListener>> {
     Ok(Some(listener))
 }
 
-fn no_ipv6(error: &io::Error) -> bool {
+fn is_ipv6_unavailable(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::AddrNotAvailable)
         || error.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
 }
@@ -92,7 +92,7 @@ pub fn routed_address() -> Option<IpAddr> {
 }
 
 /// Returns the current addresses of this machine with their prefix lengths, excluding loopback.
-pub fn interfaces() -> Vec<IpNet> {
+pub fn interface_networks() -> Vec<IpNet> {
     let net = |interface: if_addrs::Interface| match interface.addr {
         IfAddr::V4(v4) => IpNet::with_netmask(v4.ip.into(), v4.netmask.into()).ok(),
         IfAddr::V6(v6) => IpNet::with_netmask(v6.ip.into(), v6.netmask.into()).ok(),
@@ -107,7 +107,8 @@ pub fn external_address(by_ipv4: bool) -> Option<IpAddr> {
         IpAddr::V4(v4) => v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
     };
-    let addresses: Vec<IpAddr> = interfaces().iter().map(IpNet::addr).filter(|ip| !is_link_local(*ip)).collect();
+    let addresses: Vec<IpAddr> =
+        interface_networks().iter().map(IpNet::addr).filter(|ip| !is_link_local(*ip)).collect();
     routed_address().filter(|ip| ip.is_ipv4() == by_ipv4).or_else(|| {
         // If the machine has no address in the preferred family, use one from the other family.
         addresses.iter().find(|ip| ip.is_ipv4() == by_ipv4).or(addresses.first()).copied()
@@ -155,7 +156,7 @@ pub fn bind_udp(address: SocketAddr, buffer: usize) -> io::Result<(std::net::Udp
         Ok((socket.into(), given))
     };
     match bind(address) {
-        Err(e) if address.is_ipv6() && address.ip().is_unspecified() && no_ipv6(&e) => {
+        Err(e) if address.is_ipv6() && address.ip().is_unspecified() && is_ipv6_unavailable(&e) => {
             bind(SocketAddr::new(IpAddr::from([0, 0, 0, 0]), address.port()))
         }
         other => other,

@@ -10,9 +10,9 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 const RESPONSE_MAX: usize = 32 * 1024;
 
 /// The sizes of `nlmsghdr`, `ifaddrmsg` and `rtattr`, in bytes.
-const HEADER: usize = 16;
+const HEADER_LEN: usize = 16;
 const ADDRESS_MESSAGE: usize = 8;
-const ATTRIBUTE: usize = 4;
+const ATTRIBUTE_HEADER_LEN: usize = 4;
 
 /// Returns this machine's temporary IPv6 addresses (RFC 8981), which change regularly and are meant only for outgoing
 /// connections. Returns an empty list if the query fails.
@@ -26,45 +26,45 @@ fn query_kernel() -> io::Result<Vec<IpAddr>> {
     let (mut response, mut found) = (vec![0; RESPONSE_MAX], Vec::new());
     loop {
         let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
-        if !read(&response[..length], &mut found) {
+        if !parse_dump_part(&response[..length], &mut found) {
             return Ok(found);
         }
     }
 }
 
 /// Builds the request for a dump of all IPv6 addresses.
-fn dump_request() -> [u8; HEADER + ADDRESS_MESSAGE] {
-    let mut message = [0; HEADER + ADDRESS_MESSAGE];
-    message[..4].copy_from_slice(&((HEADER + ADDRESS_MESSAGE) as u32).to_ne_bytes());
+fn dump_request() -> [u8; HEADER_LEN + ADDRESS_MESSAGE] {
+    let mut message = [0; HEADER_LEN + ADDRESS_MESSAGE];
+    message[..4].copy_from_slice(&((HEADER_LEN + ADDRESS_MESSAGE) as u32).to_ne_bytes());
     message[4..6].copy_from_slice(&libc::RTM_GETADDR.to_ne_bytes());
     message[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
-    message[HEADER] = libc::AF_INET6 as u8;
+    message[HEADER_LEN] = libc::AF_INET6 as u8;
     message
 }
 
 /// Adds the temporary addresses in one datagram of the response to `found`. Returns false if the dump has ended.
-fn read(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
+fn parse_dump_part(mut part: &[u8], found: &mut Vec<IpAddr>) -> bool {
     while let Some((message, rest)) =
-        split(part, HEADER, |head| u32::from_ne_bytes([head[0], head[1], head[2], head[3]]))
+        split_record(part, HEADER_LEN, |head| u32::from_ne_bytes([head[0], head[1], head[2], head[3]]))
     {
         if u16::from_ne_bytes([message[4], message[5]]) != libc::RTM_NEWADDR {
             return false;
         }
-        found.extend(temporary(&message[HEADER..]));
+        found.extend(parse_temporary_address(&message[HEADER_LEN..]));
         part = rest;
     }
     true
 }
 
 /// Returns the address in an `RTM_NEWADDR` message if it is flagged as temporary.
-fn temporary(message: &[u8]) -> Option<IpAddr> {
+fn parse_temporary_address(message: &[u8]) -> Option<IpAddr> {
     let is_temporary = u32::from(*message.get(2)?) & libc::IFA_F_TEMPORARY != 0;
     let mut attributes = message.get(ADDRESS_MESSAGE..).filter(|_| is_temporary)?;
     while let Some((attribute, rest)) =
-        split(attributes, ATTRIBUTE, |head| u16::from_ne_bytes([head[0], head[1]]).into())
+        split_record(attributes, ATTRIBUTE_HEADER_LEN, |head| u16::from_ne_bytes([head[0], head[1]]).into())
     {
         if u16::from_ne_bytes([attribute[2], attribute[3]]) == libc::IFA_ADDRESS {
-            let address: [u8; 16] = attribute[ATTRIBUTE..].try_into().ok()?;
+            let address: [u8; 16] = attribute[ATTRIBUTE_HEADER_LEN..].try_into().ok()?;
             return Some(Ipv6Addr::from(address).into());
         }
         attributes = rest;
@@ -73,7 +73,7 @@ fn temporary(message: &[u8]) -> Option<IpAddr> {
 }
 
 /// Splits off the first length-prefixed record and returns it with the rest. Records are aligned to four bytes.
-fn split(bytes: &[u8], head: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], &[u8])> {
+fn split_record(bytes: &[u8], head: usize, length: fn(&[u8]) -> u32) -> Option<(&[u8], &[u8])> {
     let length = length(bytes.get(..head)?) as usize;
     let first = bytes.get(..length).filter(|_| length >= head)?;
     Some((first, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
@@ -89,7 +89,7 @@ mod tests {
         let attributes: [&[u8]; 4] = [&[5, 0], &[9, 0], &[7, 0, 0, 0], &[20, 0]];
         let mut body = [&[libc::AF_INET6 as u8, 64, flags, 0, 2, 0, 0, 0][..], &attributes.concat()].concat();
         body.extend([libc::IFA_ADDRESS.to_ne_bytes().as_slice(), &address].concat());
-        let mut message = ((HEADER + body.len()) as u32).to_ne_bytes().to_vec();
+        let mut message = ((HEADER_LEN + body.len()) as u32).to_ne_bytes().to_vec();
         message.extend(kind.to_ne_bytes());
         message.extend([0; 10]);
         message.extend(body);
@@ -101,8 +101,8 @@ mod tests {
     fn temporary_addresses_are_recognised_by_their_flag() {
         let (mut found, new) = (Vec::new(), libc::RTM_NEWADDR);
         let part = [message(new, 1, "fd77::38ba"), message(new, 0x80, "fd77::11"), message(new, 0x81, "fd77::2")];
-        assert!(read(&part.concat(), &mut found), "more may follow");
-        assert!(!read(&message(libc::NLMSG_DONE as u16, 1, "::1"), &mut found));
+        assert!(parse_dump_part(&part.concat(), &mut found), "more may follow");
+        assert!(!parse_dump_part(&message(libc::NLMSG_DONE as u16, 1, "::1"), &mut found));
         assert_eq!(found, ["fd77::38ba", "fd77::2"].map(|ip| ip.parse::<IpAddr>().unwrap()));
     }
 
@@ -111,13 +111,13 @@ mod tests {
         let whole = message(libc::RTM_NEWADDR, 1, "fd77::1");
         for length in 0..whole.len() {
             let mut found = Vec::new();
-            read(&whole[..length], &mut found);
+            parse_dump_part(&whole[..length], &mut found);
             assert!(found.is_empty(), "{length}");
         }
         for at in 0..whole.len() {
             let mut tampered = whole.clone();
             tampered[at] = 0xff;
-            read(&tampered, &mut Vec::new());
+            parse_dump_part(&tampered, &mut Vec::new());
         }
         assert!(query_kernel().is_ok(), "this kernel answers");
     }

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// A token bucket that allows bursts of a quarter of a second at the configured rate.
 #[derive(Debug)]
-pub struct Limiter {
+pub struct RateLimiter {
     bytes_per_second: Option<u64>,
     /// The number of limiters that share the rate equally.
     sharers: AtomicUsize,
@@ -16,14 +16,14 @@ pub struct Limiter {
     paid_until: Mutex<Option<Instant>>,
 }
 
-impl Limiter {
+impl RateLimiter {
     /// Creates a limiter. A rate of `None` means unlimited.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
         Self { bytes_per_second, sharers: AtomicUsize::new(1), paid_until: Mutex::new(None) }
     }
 
-    /// Divides the rate equally among `sharers` users, each of which has its own `Limiter`.
-    pub fn share(&self, sharers: usize) {
+    /// Divides the rate equally among `sharers` users, each of which has its own `RateLimiter`.
+    pub fn share_among(&self, sharers: usize) {
         self.sharers.store(sharers.max(1), Ordering::Relaxed);
     }
 
@@ -34,7 +34,7 @@ impl Limiter {
     }
 
     /// Accounts for bytes that have already been received, and returns how long to wait before reading more.
-    pub fn take(&self, bytes: u64, now: Instant) -> Duration {
+    pub fn reserve(&self, bytes: u64, now: Instant) -> Duration {
         let Some(rate) = self.bytes_per_second.filter(|rate| *rate > 0) else { return Duration::ZERO };
         let sharers = self.sharers.load(Ordering::Relaxed);
         let mut paid_until = self.paid_until.lock();
@@ -51,33 +51,33 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn average_rate_stays_at_the_limit() {
-        let limiter = Limiter::new(Some(1000));
+        let limiter = RateLimiter::new(Some(1000));
         let start = Instant::now();
         let mut now = start;
         for _ in 0..100 {
-            now += limiter.take(100, now);
+            now += limiter.reserve(100, now);
         }
         let seconds = (now - start).as_secs_f64();
         assert!((9.0..=10.0).contains(&seconds), "{seconds}");
-        assert!(Limiter::new(None).take(1 << 40, now).is_zero());
+        assert!(RateLimiter::new(None).reserve(1 << 40, now).is_zero());
     }
 
     #[tokio::test(start_paused = true)]
     async fn shared_rate_is_divided_among_the_sharers() {
-        let limiter = Limiter::new(Some(1000));
+        let limiter = RateLimiter::new(Some(1000));
         let start = Instant::now();
         assert!(!limiter.is_in_use(start));
-        limiter.share(4);
+        limiter.share_among(4);
         let mut now = start;
         for _ in 0..10 {
-            now += limiter.take(100, now);
+            now += limiter.reserve(100, now);
         }
         let seconds = (now - start).as_secs_f64();
         assert!((3.0..=4.0).contains(&seconds), "{seconds}");
         assert!(limiter.is_in_use(now) && !limiter.is_in_use(now + Duration::from_secs(2)));
         // A limiter without a limit never reports that it is in use.
-        let free = Limiter::new(None);
-        free.take(100, now);
+        let free = RateLimiter::new(None);
+        free.reserve(100, now);
         assert!(!free.is_in_use(now));
     }
 }

@@ -25,7 +25,7 @@ use tokio::net::TcpStream;
 use super::mapping::Mapping;
 
 /// The maximum number of bytes per `sendfile` call, so that one fast client cannot occupy a thread for long.
-const PIECE_MAX: usize = 2 * 1024 * 1024;
+const CHUNK_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The minimum slice size for which corking the socket is worth its two extra system calls.
 const CORKED_MIN: usize = 256 * 1024;
@@ -98,7 +98,7 @@ impl SendfileStream {
         Self { stream, outbox: MappingQueue::default(), is_corked: false, unread: Bytes::new() }
     }
 
-    pub fn outbox(&self) -> MappingQueue {
+    pub fn mapping_queue(&self) -> MappingQueue {
         self.outbox.clone()
     }
 
@@ -111,7 +111,7 @@ impl SendfileStream {
 
     /// Sets or clears `TCP_CORK`. A corked socket sends only full segments, but the kernel flushes it after 200 ms
     /// (tcp(7)). If the option cannot be set, data is sent immediately.
-    fn cork(&mut self, is_corked: bool) {
+    fn set_corked(&mut self, is_corked: bool) {
         if self.is_corked != is_corked && rustix::net::sockopt::set_tcp_cork(&self.stream, is_corked).is_ok() {
             self.is_corked = is_corked;
         }
@@ -177,7 +177,7 @@ impl SendfileStream {
     ) -> Poll<io::Result<usize>> {
         self.poll_io(cx, || {
             let mut at = offset;
-            match rustix::fs::sendfile(&self.stream, mapping.file(), Some(&mut at), len.min(PIECE_MAX))? {
+            match rustix::fs::sendfile(&self.stream, mapping.file(), Some(&mut at), len.min(CHUNK_BYTES_MAX))? {
                 // The cached file was truncated. Abort the connection instead of accessing the missing pages.
                 0 => Err(io::ErrorKind::UnexpectedEof.into()),
                 sent => {
@@ -204,7 +204,7 @@ impl AsyncWrite for SendfileStream {
             return Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         };
         if bufs[index].len() >= CORKED_MIN && self.outbox.0.more.load(Ordering::Relaxed) {
-            self.cork(true);
+            self.set_corked(true);
         }
         self.poll_write_mapped(cx, &bufs[..index], &mapping, offset, bufs[index].len())
     }
@@ -217,7 +217,7 @@ impl AsyncWrite for SendfileStream {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.outbox.clear();
         if !self.outbox.0.more.load(Ordering::Relaxed) {
-            self.cork(false);
+            self.set_corked(false);
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
@@ -245,7 +245,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    async fn pair() -> (SendfileStream, TcpStream) {
+    async fn socket_pair() -> (SendfileStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         (SendfileStream::new(listener.accept().await.unwrap().0), client)
@@ -260,11 +260,11 @@ mod tests {
 
     #[tokio::test]
     async fn head_slice_and_tail_arrive_in_order_and_the_slice_by_sendfile() {
-        let (mut server, mut client) = pair().await;
+        let (mut server, mut client) = socket_pair().await;
         let (content, mapping) = mapping(3_000_000);
         let slice = mapping.bytes(5..2_999_000);
-        server.outbox().register(&mapping);
-        let outbox = server.outbox();
+        server.mapping_queue().register(&mapping);
+        let outbox = server.mapping_queue();
         let sender = crate::os::tasks::spawn("test", async move {
             let mut bufs = [IoSlice::new(b"head"), IoSlice::new(&slice), IoSlice::new(b"tail")];
             let mut bufs = &mut bufs[..];
@@ -285,9 +285,9 @@ mod tests {
 
     #[tokio::test]
     async fn socket_is_corked_only_while_more_data_is_ready() {
-        let (mut server, mut client) = pair().await;
+        let (mut server, mut client) = socket_pair().await;
         let (content, mapping) = mapping(2 * CORKED_MIN);
-        let outbox = server.outbox();
+        let outbox = server.mapping_queue();
         let reader = crate::os::tasks::spawn("test", async move {
             let mut got = Vec::new();
             client.read_to_end(&mut got).await.unwrap();
@@ -311,10 +311,10 @@ mod tests {
 
     #[tokio::test]
     async fn unregistered_memory_is_sent_unchanged() {
-        let (mut server, mut client) = pair().await;
+        let (mut server, mut client) = socket_pair().await;
         let (content, noted) = mapping(1000);
         let (other, unnoted) = mapping(500);
-        server.outbox().register(&noted);
+        server.mapping_queue().register(&noted);
         server.write_all(&unnoted.bytes(0..500)).await.unwrap();
         server.write_all(b"plain").await.unwrap();
         server.write_all(&noted.bytes(0..1000)).await.unwrap();
@@ -326,10 +326,10 @@ mod tests {
 
     #[tokio::test]
     async fn truncated_file_ends_the_connection() {
-        let (mut server, mut client) = pair().await;
+        let (mut server, mut client) = socket_pair().await;
         let (_, mapping) = mapping(100_000);
         let slice = mapping.bytes(0..100_000);
-        server.outbox().register(&mapping);
+        server.mapping_queue().register(&mapping);
         mapping.file().try_clone().unwrap().set_len(4096).unwrap_or_default();
         let mut sent = 0;
         let error = loop {

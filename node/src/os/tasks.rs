@@ -36,7 +36,7 @@ pub async fn run_to_completion(name: &'static str, work: impl Future<Output = ()
 
 /// Runs `work`, if there is any, as [`run_to_completion`] does, and meanwhile waits for `waiting`. Unfinished work
 /// continues as a task when `waiting` resolves.
-pub async fn alongside<T>(
+pub async fn run_alongside<T>(
     name: &'static str,
     work: Option<BoxFuture<'static, ()>>,
     waiting: impl Future<Output = T>,
@@ -70,7 +70,7 @@ impl Drop for CompletionGuard {
 }
 
 /// Runs blocking work on the runtime's blocking thread pool.
-pub fn blocking<F, T>(_name: &'static str, work: F) -> JoinHandle<T>
+pub fn run_blocking<F, T>(_name: &'static str, work: F) -> JoinHandle<T>
 where
     F: FnOnce() -> T + Send + 'static,
     T: Send + 'static,
@@ -85,17 +85,17 @@ pub fn lowest_priority() {
 }
 
 /// Runs a future on a thread of the blocking pool, so that it can make blocking calls between its awaits.
-pub fn on_own_thread<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
+pub fn run_on_own_thread<F>(name: &'static str, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
     let runtime = Handle::current();
-    blocking(name, move || runtime.block_on(future))
+    run_blocking(name, move || runtime.block_on(future))
 }
 
 /// Runs blocking work on the current thread. A multi-threaded runtime moves the thread's other tasks elsewhere.
-pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
         _ => work(),

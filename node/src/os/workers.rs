@@ -18,18 +18,18 @@ use super::tasks;
 
 /// A job queue that is served by at most `max` threads of the runtime's blocking pool. Cloning it is cheap.
 #[derive(Clone)]
-pub struct Workers {
+pub struct WorkerPool {
     max: usize,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<WorkerPoolState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct WorkerPoolState {
     waiting: VecDeque<BoxFuture<'static, ()>>,
     threads: usize,
 }
 
-impl Workers {
+impl WorkerPool {
     pub fn new(max: usize) -> Self {
         Self { max, state: Arc::default() }
     }
@@ -45,8 +45,8 @@ impl Workers {
         let work = async { drop(tell.send(future.await)) };
         if self.enqueue(work.boxed()) {
             let (workers, runtime) = (self.clone(), Handle::current());
-            tasks::blocking(name, move || {
-                while let Some(work) = workers.next() {
+            tasks::run_blocking(name, move || {
+                while let Some(work) = workers.next_job() {
                     let _ = runtime.block_on(AssertUnwindSafe(work).catch_unwind());
                 }
             });
@@ -64,7 +64,7 @@ impl Workers {
     }
 
     /// Takes the next job from the queue. If there is none, the calling thread is deregistered and must exit.
-    fn next(&self) -> Option<BoxFuture<'static, ()>> {
+    fn next_job(&self) -> Option<BoxFuture<'static, ()>> {
         let mut state = self.state.lock();
         let next = state.waiting.pop_front();
         state.threads -= usize::from(next.is_none());
@@ -81,7 +81,7 @@ mod tests {
 
     #[tokio::test]
     async fn all_jobs_run_within_the_thread_limit() {
-        let (workers, at_work, most) = (Workers::new(3), AtomicUsize::new(0), AtomicUsize::new(0));
+        let (workers, at_work, most) = (WorkerPool::new(3), AtomicUsize::new(0), AtomicUsize::new(0));
         let counts = Arc::new((at_work, most));
         let work = (0..200).map(|number| {
             let counts = counts.clone();
@@ -99,7 +99,7 @@ mod tests {
 
     #[tokio::test]
     async fn worker_survives_a_panicking_job() {
-        let workers = Workers::new(1);
+        let workers = WorkerPool::new(1);
         assert_eq!(workers.run("test", async { panic!("this test wants it") }).await, None::<()>);
         assert_eq!(workers.run("test", async { 7 }).await, Some(7));
     }

@@ -10,7 +10,7 @@ use http::{HeaderMap, Method, StatusCode};
 use super::plan::is_in_use;
 use super::{Prefetcher, SITE_FRESHNESS};
 use crate::content::Url;
-use crate::family::{Family, Metadata};
+use crate::family::{Family, MetadataFormat};
 use crate::repository::{ListedFile, RepositoryView, root};
 use crate::upstream::Request;
 
@@ -26,7 +26,7 @@ const PAGE_MAX: usize = 1024 * 1024;
 impl Prefetcher {
     /// Returns whether packages should be prefetched from configured repositories before any client uses them.
     pub(super) fn wants_configured(&self) -> bool {
-        !self.0.config.prepopulate.is_empty() && self.0.fetcher.handles().options.repos.names().next().is_some()
+        !self.0.config.prepopulate.is_empty() && self.0.fetcher.services().options.repos.names().next().is_some()
     }
 
     /// Loads the metadata of each configured repository. If clients already use some of its metadata, discovery is
@@ -36,38 +36,38 @@ impl Prefetcher {
             return;
         }
         let fetcher = &self.0.fetcher;
-        for name in fetcher.handles().options.repos.names() {
+        for name in fetcher.services().options.repos.names() {
             for _ in 0..MIRRORS_WAIT_SECONDS {
-                if !fetcher.handles().options.repos.mirrors(name).is_empty() {
+                if !fetcher.services().options.repos.mirrors(name).is_empty() {
                     break;
                 }
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
-            let Ok(base) = fetcher.handles().options.repos.resolve_path(name, "/") else { continue };
-            let (now, views) = (self.0.clock.now(), fetcher.handles().options.generations.views());
+            let Ok(base) = fetcher.services().options.repos.resolve_path(name, "/") else { continue };
+            let (now, views) = (self.0.clock.now(), fetcher.services().options.generations.views());
             let is_below = |view: &&RepositoryView| view.url.as_str().starts_with(base.key.as_str());
             let used: Vec<_> = views.iter().filter(is_below).filter(|view| is_in_use(view, now)).collect();
             for view in &used {
-                self.adopt_root(&view.url).await;
+                self.adopt_top_level(&view.url).await;
             }
             if used.is_empty() {
-                self.discover(name).await;
+                self.discover_repository(name).await;
             }
         }
     }
 
     /// Probes for repositories at the configured base URL. If there are none, the URL may be the root of a mirror, so
     /// the standard subdirectories are probed too.
-    async fn discover(&self, name: &str) {
+    async fn discover_repository(&self, name: &str) {
         let families = || Family::ALL.iter().filter_map(|family| family.metadata());
         let mut is_repository = false;
         for family in families() {
-            for row in family.usual_roots() {
+            for row in family.usual_top_level_paths() {
                 is_repository |= self.has_any(name, family, row).await;
             }
         }
         for tree in [".treeinfo", "treeinfo"] {
-            if self.load_root_at(name, tree).await {
+            if self.load_top_level_at(name, tree).await {
                 break;
             }
         }
@@ -79,18 +79,18 @@ impl Prefetcher {
     }
 
     /// Loads the first top-level metadata file in `row` that exists, and returns whether there was one.
-    async fn has_any(&self, name: &str, family: &dyn Metadata, row: &[&str]) -> bool {
+    async fn has_any(&self, name: &str, family: &dyn MetadataFormat, row: &[&str]) -> bool {
         for place in row {
             let place = place.replace("ARCH", family.arch_name(ARCH));
             let paths = match place.split_once('*') {
                 None => vec![place],
                 Some((dir, rest)) => {
-                    let releases = self.releases(name, family, dir).await;
+                    let releases = self.find_releases(name, family, dir).await;
                     releases.iter().map(|release| format!("{dir}{release}{rest}")).collect()
                 }
             };
             for path in paths {
-                if self.load_root_at(name, &path).await {
+                if self.load_top_level_at(name, &path).await {
                     return true;
                 }
             }
@@ -99,8 +99,8 @@ impl Prefetcher {
     }
 
     /// Returns the releases under `dir`, newest first. They are guessed if the mirror has no directory listing.
-    async fn releases(&self, name: &str, family: &dyn Metadata, dir: &str) -> Vec<String> {
-        let Some(mut dirs) = self.dirs(name, dir).await else {
+    async fn find_releases(&self, name: &str, family: &dyn MetadataFormat, dir: &str) -> Vec<String> {
+        let Some(mut dirs) = self.list_remote_dirs(name, dir).await else {
             return family.likely_releases(dir, self.0.clock.now());
         };
         dirs.retain(|dir| family.is_release(dir));
@@ -110,41 +110,43 @@ impl Prefetcher {
     }
 
     /// Returns the subdirectories of `dir`, if the first mirror serves a directory listing for it.
-    async fn dirs(&self, name: &str, dir: &str) -> Option<Vec<String>> {
-        let named = self.0.fetcher.handles().options.repos.resolve_path(name, &format!("/{dir}")).ok()?;
+    async fn list_remote_dirs(&self, name: &str, dir: &str) -> Option<Vec<String>> {
+        let named = self.0.fetcher.services().options.repos.resolve_path(name, &format!("/{dir}")).ok()?;
         let (url, headers) = (named.sources.into_iter().next()?, HeaderMap::new());
         let request = Request::new(Method::GET, url, headers);
-        let mut response = self.0.fetcher.handles().upstreams.fetch(request).await.ok()?;
-        let (page, end) = response.body.read(PAGE_MAX).await;
+        let mut response = self.0.fetcher.services().upstreams.fetch(request).await.ok()?;
+        let (page, end) = response.body.read_up_to(PAGE_MAX).await;
         end.ok()?;
-        let dirs = dirs_in(&String::from_utf8_lossy(&page));
+        let dirs = parse_dir_listing(&String::from_utf8_lossy(&page));
         Some(dirs).filter(|dirs| response.status == StatusCode::OK && !dirs.is_empty())
     }
 
     /// Loads the top-level metadata at `path` if it exists, and returns whether it does.
-    async fn load_root_at(&self, name: &str, path: &str) -> bool {
-        let Ok(root) = self.0.fetcher.handles().options.repos.resolve_path(name, &format!("/{path}")) else {
+    async fn load_top_level_at(&self, name: &str, path: &str) -> bool {
+        let Ok(top_level) = self.0.fetcher.services().options.repos.resolve_path(name, &format!("/{path}")) else {
             return false;
         };
-        if let Err(fault) = self.0.snapshots.refresh(&root.key, SITE_FRESHNESS, &self.0.throttle).await {
-            tracing::info!(url = %root.key, %fault, "cannot determine whether this file belongs to a configured repository");
+        if let Err(fault) = self.0.snapshots.refresh_top_level(&top_level.key, SITE_FRESHNESS, &self.0.throttle).await {
+            tracing::info!(url = %top_level.key, %fault, "cannot determine whether this file belongs to a configured repository");
         }
-        let is_there = self.0.fetcher.handles().options.generations.knows(&root.key);
+        let is_there = self.0.fetcher.services().options.generations.has_top_level(&top_level.key);
         if is_there {
-            self.adopt_root(&root.key).await;
+            self.adopt_top_level(&top_level.key).await;
         }
         is_there
     }
 
     /// Marks top-level metadata as in use and loads its package indexes.
-    async fn adopt_root(&self, root: &Url) {
-        self.0.fetcher.handles().options.generations.record_request(root, self.0.clock.now());
-        self.fetch_initial_indexes(root).await;
+    async fn adopt_top_level(&self, top_level: &Url) {
+        self.0.fetcher.services().options.generations.record_request(top_level, self.0.clock.now());
+        self.fetch_initial_indexes(top_level).await;
     }
 
-    /// Downloads an initial set of package indexes for `root`, unless one of its indexes has already been parsed.
-    pub(super) async fn fetch_initial_indexes(&self, root: &Url) {
-        for list in initial_indexes(root, self.0.fetcher.handles().options.generations.unread(root), ARCH) {
+    /// Downloads an initial set of package indexes for `top_level`, unless one of its indexes has already been parsed.
+    pub(super) async fn fetch_initial_indexes(&self, top_level: &Url) {
+        for list in
+            initial_indexes(top_level, self.0.fetcher.services().options.generations.unparsed_indexes(top_level), ARCH)
+        {
             if let Err(fault) = self.0.snapshots.refresh_index(&list, &self.0.throttle).await {
                 tracing::info!(url = %list.url, %fault, "cannot prefetch a package index");
             }
@@ -153,7 +155,7 @@ impl Prefetcher {
 }
 
 /// Extracts the subdirectory names from the links in an HTML directory listing.
-fn dirs_in(page: &str) -> Vec<String> {
+fn parse_dir_listing(page: &str) -> Vec<String> {
     let target = |rest: &str| {
         let (quote, rest) = match rest.chars().next()? {
             quote @ ('"' | '\'') => (quote, &rest[1..]),
@@ -167,10 +169,12 @@ fn dirs_in(page: &str) -> Vec<String> {
 
 /// Selects the package indexes that a machine with the CPU architecture `arch` would use, each in its smallest
 /// compression format.
-fn initial_indexes(root: &Url, lists: Vec<ListedFile>, arch: &'static str) -> Vec<ListedFile> {
-    let Some(metadata) = root::locate(root).and_then(|place| place.kind.metadata()) else { return Vec::new() };
+fn initial_indexes(top_level: &Url, package_indexes: Vec<ListedFile>, arch: &'static str) -> Vec<ListedFile> {
+    let Some(metadata) = root::locate_top_level(top_level).and_then(|place| place.kind.metadata()) else {
+        return Vec::new();
+    };
     let mut shortest: BTreeMap<String, ListedFile> = BTreeMap::new();
-    for list in lists {
+    for list in package_indexes {
         let Some((dir, _)) = list.url.as_str().rsplit_once('/') else { continue };
         let bytes = |list: &ListedFile| list.checksum.size.unwrap_or(u64::MAX);
         if metadata.is_read_by(metadata.arch_name(arch), list.url.path())
@@ -193,7 +197,7 @@ mod tests {
     fn directory_listing_yields_subdirectory_names() {
         let page = "<a href=\"../\">..</a> <a href='43/'>43/</a> <A HREF=\"x\"><a class=b href=\"/pub/fedora/44/\" id=c>\n<a href=?C=N;O=D>\
                     <a href=42/>42</a> <a href=\"README\"> <a href=\"";
-        assert_eq!(dirs_in(page), ["43", "44", "42"]);
+        assert_eq!(parse_dir_listing(page), ["43", "44", "42"]);
     }
 
     #[test]
@@ -206,8 +210,8 @@ mod tests {
 
     #[test]
     fn smallest_index_per_component_is_chosen_for_the_architecture() {
-        let chosen = |root: &str, lists: &[(&str, u64)]| {
-            let root = Url::parse(&format!("http://example.org/{root}")).unwrap();
+        let chosen = |top_level: &str, package_indexes: &[(&str, u64)]| {
+            let top_level = Url::parse(&format!("http://example.org/{top_level}")).unwrap();
             let listed = |(path, size): &(&str, u64)| ListedFile {
                 url: Url::parse(&format!("http://example.org/{path}")).unwrap(),
                 checksum: ExpectedChecksum {
@@ -215,7 +219,7 @@ mod tests {
                     size: Some(*size),
                 },
             };
-            let chosen = initial_indexes(&root, lists.iter().map(listed).collect(), "x86_64");
+            let chosen = initial_indexes(&top_level, package_indexes.iter().map(listed).collect(), "x86_64");
             chosen.into_iter().map(|list| list.url.path().to_owned()).collect::<Vec<_>>()
         };
         let debian = [

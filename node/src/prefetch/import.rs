@@ -32,7 +32,7 @@ pub struct ImportHandle(Arc<Mutex<Option<ImportProgress>>>);
 
 /// A file on disk that may be a package.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
+struct ImportCandidate {
     path: PathBuf,
     size: u64,
 }
@@ -40,47 +40,47 @@ struct Candidate {
 impl ImportHandle {
     /// Starts an import unless one is already running, and returns the progress of the active import.
     pub fn begin(&self, fetcher: &Fetcher, dir: PathBuf) -> ImportProgress {
-        let mut state = self.state();
+        let mut state = self.lock_progress();
         if let Some(in_progress) = state.as_ref().filter(|import| !import.finished) {
             return in_progress.clone();
         }
         *state = Some(ImportProgress::default());
-        tasks::spawn("import", self.clone().work(fetcher.clone(), dir));
+        tasks::spawn("import", self.clone().run_import(fetcher.clone(), dir));
         ImportProgress::default()
     }
 
     /// Returns the progress of the most recent import, or `None` if there has been none.
     pub fn progress(&self) -> Option<ImportProgress> {
-        self.state().clone()
+        self.lock_progress().clone()
     }
 
-    async fn work(self, fetcher: Fetcher, dir: PathBuf) {
-        if let Err(error) = self.import(&fetcher, dir).await {
-            self.note(|import| import.error = Some(error));
+    async fn run_import(self, fetcher: Fetcher, dir: PathBuf) {
+        if let Err(error) = self.import_dir(&fetcher, dir).await {
+            self.update_progress(|import| import.error = Some(error));
         }
-        self.note(|import| import.finished = true);
+        self.update_progress(|import| import.finished = true);
     }
 
-    async fn import(&self, fetcher: &Fetcher, dir: PathBuf) -> Result<(), String> {
+    async fn import_dir(&self, fetcher: &Fetcher, dir: PathBuf) -> Result<(), String> {
         if !dir.is_absolute() {
             return Err(format!("{} is not an absolute path", dir.display()));
         }
-        let views = fetcher.handles().options.generations.views();
-        let looked = tasks::blocking("look for packages", move || {
+        let views = fetcher.services().options.generations.views();
+        let looked = tasks::run_blocking("look for packages", move || {
             let files = files_under(&dir)?;
             let count = files.values().map(Vec::len).sum::<usize>();
             Ok::<_, String>((count, match_packages(&views, files)))
         });
         let (total, found) = looked.await.map_err(|panic| panic.to_string())??;
         let matched: u64 = found.len() as u64;
-        self.note(|import| {
+        self.update_progress(|import| {
             import.files_total = total as u64;
             import.unknown = (total as u64).saturating_sub(matched);
             import.files = import.unknown;
         });
         for (candidate, targets) in found {
             let outcome = import_file(fetcher, &candidate, &targets).await;
-            self.note(|import| {
+            self.update_progress(|import| {
                 import.files += 1;
                 match outcome {
                     Ok(true) => {
@@ -100,28 +100,28 @@ impl ImportHandle {
         Ok(())
     }
 
-    fn note(&self, change: impl FnOnce(&mut ImportProgress)) {
-        change(self.state().get_or_insert_default());
+    fn update_progress(&self, change: impl FnOnce(&mut ImportProgress)) {
+        change(self.lock_progress().get_or_insert_default());
     }
 
-    fn state(&self) -> MutexGuard<'_, Option<ImportProgress>> {
+    fn lock_progress(&self) -> MutexGuard<'_, Option<ImportProgress>> {
         self.0.lock()
     }
 }
 
 /// The URLs and checksums that a local file might match. Repositories can have different files with the same name.
-type Targets = Vec<(Url, ExpectedChecksum)>;
+type ImportTargets = Vec<(Url, ExpectedChecksum)>;
 
 /// Caches a file under the first URL whose digest it matches. Returns `false` if it was already cached.
-async fn import_file(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets) -> Result<bool, String> {
+async fn import_file(fetcher: &Fetcher, candidate: &ImportCandidate, targets: &ImportTargets) -> Result<bool, String> {
     let mut refusal = "no repository in use lists this file with this size".to_owned();
     for (url, checksum) in targets.iter().filter(|(_, checksum)| checksum.size == Some(candidate.size)) {
-        let (key, classified) = fetcher.handles().options.resolve_url(url, Some(checksum));
-        if fetcher.handles().find(&key, &classified).await.is_some() {
+        let (key, classified) = fetcher.services().options.resolve_url(url, Some(checksum));
+        if fetcher.services().find_stored(&key, &classified).await.is_some() {
             return Ok(false);
         }
         let path = candidate.path.clone();
-        let opened = tasks::blocking("open a file", move || File::open(path)).await;
+        let opened = tasks::run_blocking("open a file", move || File::open(path)).await;
         let file = opened.map_err(|panic| panic.to_string())?.map_err(|error| error.to_string())?;
         match fetcher.import(url, checksum, file).await {
             Ok(()) => return Ok(true),
@@ -135,8 +135,8 @@ async fn import_file(fetcher: &Fetcher, candidate: &Candidate, targets: &Targets
 }
 
 /// Finds all files under a directory and groups them by name. Symbolic links are not followed. This function blocks.
-fn files_under(dir: &Path) -> Result<HashMap<String, Vec<Candidate>>, String> {
-    let mut files: HashMap<String, Vec<Candidate>> = HashMap::new();
+fn files_under(dir: &Path) -> Result<HashMap<String, Vec<ImportCandidate>>, String> {
+    let mut files: HashMap<String, Vec<ImportCandidate>> = HashMap::new();
     let mut dirs = vec![(dir.to_owned(), 0)];
     let mut count = 0;
     while let Some((dir, depth)) = dirs.pop() {
@@ -155,7 +155,7 @@ fn files_under(dir: &Path) -> Result<HashMap<String, Vec<Candidate>>, String> {
             } else if metadata.is_file() && count < FILES_MAX {
                 count += 1;
                 let name = entry.file_name().to_string_lossy().into_owned();
-                files.entry(name).or_default().push(Candidate { path: entry.path(), size: metadata.len() });
+                files.entry(name).or_default().push(ImportCandidate { path: entry.path(), size: metadata.len() });
             }
         }
     }
@@ -163,17 +163,20 @@ fn files_under(dir: &Path) -> Result<HashMap<String, Vec<Candidate>>, String> {
 }
 
 /// Matches local files by name against the known packages, in a single pass over all package indexes.
-fn match_packages(views: &[RepositoryView], files: HashMap<String, Vec<Candidate>>) -> BTreeMap<Candidate, Targets> {
-    let mut found: BTreeMap<Candidate, Targets> = BTreeMap::new();
+fn match_packages(
+    views: &[RepositoryView],
+    files: HashMap<String, Vec<ImportCandidate>>,
+) -> BTreeMap<ImportCandidate, ImportTargets> {
+    let mut found: BTreeMap<ImportCandidate, ImportTargets> = BTreeMap::new();
     for view in views {
-        for list in &view.lists {
+        for list in &view.catalogues {
             for index in 0..list.len() {
                 let Some(brief) = list.summary(index) else { continue };
                 let base_name = brief.path.rsplit('/').next().unwrap_or_default();
                 let in_cache = || list.metadata().name_in_cache(&list.package(index)?);
                 let candidates = files.get(base_name).or_else(|| files.get(&in_cache()?));
                 let Some((candidates, (wanted, checksum))) = candidates.and_then(|candidates| {
-                    let (_, wanted) = plan::file(view, list, index, plan::PlanReason::Listed)?;
+                    let (_, wanted) = plan::planned_file(view, list, index, plan::PlanReason::Listed)?;
                     let checksum = wanted.checksum.clone()?;
                     Some((candidates, (wanted, checksum)))
                 }) else {

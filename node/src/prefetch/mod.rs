@@ -37,7 +37,7 @@ const POPULAR_DEMAND_MIN: f64 = 1.5;
 const POPULAR_MAX: usize = 2000;
 
 /// How long to wait for a file's coordinator to download it before this node does so.
-const GRACE: Duration = Duration::from_secs(60);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// How often to check whether the coordinator has downloaded a file.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,29 +54,29 @@ const CACHE_PERCENT_MAX: u64 = 25;
 
 /// A handle to the background task that downloads packages ahead of demand. It is cheap to clone.
 #[derive(Clone)]
-pub struct Prefetcher(Arc<Inner>);
+pub struct Prefetcher(Arc<PrefetcherInner>);
 
-struct Inner {
+struct PrefetcherInner {
     config: config::Prefetcher,
     snapshots: Snapshots,
     fetcher: Fetcher,
     site: Site,
     clock: Clock,
     throttle: Arc<PrefetchThrottle>,
-    state: Mutex<State>,
+    state: Mutex<PrefetcherState>,
     /// Wakes the prefetcher when a round is requested manually.
     call: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct PrefetcherState {
     activity: Activity,
-    items: Vec<Item>,
+    items: Vec<PrefetchItem>,
     missing: Vec<String>,
     is_truncated: bool,
     rounds: u64,
     /// Whether a round has been requested manually and has not started yet.
-    called: bool,
+    is_triggered: bool,
     /// Whether the current round was requested manually, in which case it ignores the prefetch window.
     is_urgent: bool,
 }
@@ -94,15 +94,15 @@ enum Activity {
 }
 
 /// A planned download and its progress.
-struct Item {
-    wanted: PlannedFile,
-    phase: Phase,
+struct PrefetchItem {
+    file: PlannedFile,
+    phase: PrefetchPhase,
     /// When the file first appeared in a plan.
     since: Timestamp,
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Phase {
+enum PrefetchPhase {
     Waiting,
     Fetching,
     Present,
@@ -113,25 +113,25 @@ impl Prefetcher {
     pub fn new(config: config::Prefetcher, snapshots: Snapshots, site: Site, clock: Clock) -> Self {
         let throttle = Arc::new(PrefetchThrottle::new(config.rate_limit));
         let (fetcher, state, call) = (snapshots.fetcher.clone(), Mutex::default(), Notify::new());
-        Self(Arc::new(Inner { config, snapshots, fetcher, site, clock, throttle, state, call }))
+        Self(Arc::new(PrefetcherInner { config, snapshots, fetcher, site, clock, throttle, state, call }))
     }
 
     /// Runs the prefetcher until the node stops. If prefetching is disabled, only manually requested rounds run.
     pub async fn run(self) {
-        let mut changes = self.0.fetcher.handles().options.generations.changes();
+        let mut changes = self.0.fetcher.services().options.generations.subscribe_to_changes();
         let stagger = u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default());
         // Check metadata at startup, to finish what a previous run left undone and to prepare for the first client.
         let mut looks = self.wants_configured();
         loop {
-            let is_called = std::mem::take(&mut self.state().called);
+            let is_called = std::mem::take(&mut self.lock_state().is_triggered);
             if is_called || self.0.config.enabled {
-                self.round(looks || is_called, is_called).await;
+                self.run_round(looks || is_called, is_called).await;
             }
             // A round may have been requested during the last one, whose wait for the window consumed the notification.
-            if self.state().called {
+            if self.lock_state().is_triggered {
                 continue;
             }
-            let until_look = schedule::until_next_check(self.0.config.interval, self.0.clock.now().0, stagger);
+            let until_look = schedule::time_until_next_check(self.0.config.interval, self.0.clock.now().0, stagger);
             changes.mark_unchanged();
             tokio::select! {
                 () = tokio::time::sleep(until_look), if self.0.config.enabled => looks = true,
@@ -147,8 +147,8 @@ impl Prefetcher {
     /// Requests an immediate round, regardless of the prefetch window. Returns the value that the round counter will
     /// have once that round has finished.
     pub fn trigger(&self) -> u64 {
-        let mut state = self.state();
-        state.called = true;
+        let mut state = self.lock_state();
+        state.is_triggered = true;
         // This also releases a round that is waiting for the prefetch window.
         state.is_urgent = true;
         self.0.call.notify_one();
@@ -157,23 +157,23 @@ impl Prefetcher {
 
     /// Returns the prefetcher's current activity and progress.
     pub fn status(&self) -> status::Prefetcher {
-        let state = self.state();
-        let present = || state.items.iter().filter(|item| item.phase == Phase::Present);
-        let fetching = state.items.iter().find(|item| item.phase == Phase::Fetching);
-        let url = fetching.map(|item| self.0.fetcher.handles().options.repos.resolve(&item.wanted.url).key.to_string());
-        let downloads = self.0.fetcher.handles().downloads.status(self.0.clock.now());
+        let state = self.lock_state();
+        let present = || state.items.iter().filter(|item| item.phase == PrefetchPhase::Present);
+        let fetching = state.items.iter().find(|item| item.phase == PrefetchPhase::Fetching);
+        let url = fetching.map(|item| self.0.fetcher.services().options.repos.resolve(&item.file.url).key.to_string());
+        let downloads = self.0.fetcher.services().downloads.status(self.0.clock.now());
         let current = downloads.into_iter().find(|download| Some(&download.url) == url.as_ref());
-        let bytes_wanted = state.items.iter().map(|item| item.wanted.size).sum();
-        let bytes_present = present().map(|item| item.wanted.size).sum();
+        let bytes_wanted = state.items.iter().map(|item| item.file.size).sum();
+        let bytes_present = present().map(|item| item.file.size).sum();
         let still = |current: &status::Download| u64::saturating_sub(bytes_wanted, bytes_present + current.bytes);
         status::Prefetcher {
             enabled: self.0.config.enabled,
-            doing: self.describe(state.activity),
+            doing: self.describe_activity(state.activity),
             wanted: state.items.len() as u64,
             present: present().count() as u64,
             bytes_wanted,
             bytes_present,
-            failed: state.items.iter().filter(|item| matches!(item.phase, Phase::Failed(_))).count() as u64,
+            failed: state.items.iter().filter(|item| matches!(item.phase, PrefetchPhase::Failed(_))).count() as u64,
             seconds_left: current.as_ref().filter(|it| it.rate > 0).map(|current| still(current) / current.rate),
             current,
             missing: state.missing.clone(),
@@ -183,35 +183,35 @@ impl Prefetcher {
     }
 
     /// Returns the planned downloads, highest priority first.
-    pub fn list(&self) -> Vec<status::Prefetch> {
-        let prefetch = |item: &Item| status::Prefetch {
-            name: item.wanted.name.clone(),
-            version: item.wanted.version.clone(),
-            bytes: item.wanted.size,
-            url: item.wanted.url.to_string(),
-            why: match item.wanted.reason {
+    pub fn planned_files(&self) -> Vec<status::Prefetch> {
+        let prefetch = |item: &PrefetchItem| status::Prefetch {
+            name: item.file.name.clone(),
+            version: item.file.version.clone(),
+            bytes: item.file.size,
+            url: item.file.url.to_string(),
+            why: match item.file.reason {
                 PlanReason::Popular(_) => "popular",
                 PlanReason::Listed => "listed",
                 PlanReason::Dependency => "needed",
             }
             .into(),
             state: match item.phase {
-                Phase::Waiting => "waiting",
-                Phase::Fetching => "fetching",
-                Phase::Present => "present",
-                Phase::Failed(_) => "failed",
+                PrefetchPhase::Waiting => "waiting",
+                PrefetchPhase::Fetching => "fetching",
+                PrefetchPhase::Present => "present",
+                PrefetchPhase::Failed(_) => "failed",
             }
             .into(),
             error: match &item.phase {
-                Phase::Failed(why) => Some(why.clone()),
+                PrefetchPhase::Failed(why) => Some(why.clone()),
                 _ => None,
             },
         };
-        self.state().items.iter().map(prefetch).collect()
+        self.lock_state().items.iter().map(prefetch).collect()
     }
 
-    fn describe(&self, doing: Activity) -> String {
-        let until_open = || self.until_open(self.0.clock.wall()).as_secs().div_ceil(60);
+    fn describe_activity(&self, doing: Activity) -> String {
+        let until_open = || self.time_until_window(self.0.clock.wall_time()).as_secs().div_ceil(60);
         match doing {
             Activity::Idle if self.0.config.enabled => "idle".into(),
             Activity::Idle => "off".into(),
@@ -222,40 +222,40 @@ impl Prefetcher {
         }
     }
 
-    fn until_open(&self, now: Timestamp) -> Duration {
-        schedule::until_open(self.0.config.window, now.since(now.midnight()).as_secs())
+    fn time_until_window(&self, now: Timestamp) -> Duration {
+        schedule::time_until_window(self.0.config.window, now.since(now.midnight()).as_secs())
     }
 
     /// Waits until the prefetch window is open, unless the round was requested manually. Downloads are paused during
     /// the wait.
     async fn wait_for_window(&self) {
         loop {
-            let until_open = self.until_open(self.0.clock.wall());
-            if until_open.is_zero() || self.state().is_urgent {
-                self.0.throttle.open(true);
+            let until_open = self.time_until_window(self.0.clock.wall_time());
+            if until_open.is_zero() || self.lock_state().is_urgent {
+                self.0.throttle.set_open(true);
                 return;
             }
-            self.0.throttle.open(false);
-            let doing = std::mem::replace(&mut self.state().activity, Activity::Waiting);
+            self.0.throttle.set_open(false);
+            let doing = std::mem::replace(&mut self.lock_state().activity, Activity::Waiting);
             tokio::select! {
                 // Check again at least once a minute, in case the system clock is changed.
                 () = tokio::time::sleep(until_open.min(Duration::from_secs(60))) => {}
                 () = self.0.call.notified() => {}
             }
-            self.state().activity = doing;
+            self.lock_state().activity = doing;
         }
     }
 
     /// Runs one round: checks for new metadata if `looks` is set, makes a plan, and downloads the planned files.
-    async fn round(&self, looks: bool, is_urgent: bool) {
-        self.state().is_urgent = is_urgent;
+    async fn run_round(&self, looks: bool, is_urgent: bool) {
+        self.lock_state().is_urgent = is_urgent;
         self.wait_for_window().await;
         if looks {
             self.check_metadata().await;
         }
         loop {
-            let mut changes = self.0.fetcher.handles().options.generations.changes();
-            self.plan().await;
+            let mut changes = self.0.fetcher.services().options.generations.subscribe_to_changes();
+            self.update_plan().await;
             // Keep checking the window while downloading, so that downloads pause when it closes.
             let closes = async {
                 loop {
@@ -264,29 +264,29 @@ impl Prefetcher {
                 }
             };
             tokio::select! {
-                () = self.fetch(is_urgent) => break,
+                () = self.fetch_planned_files(is_urgent) => break,
                 // New metadata requires a new plan. The current download continues, and the new plan joins it.
                 Ok(()) = changes.changed() => tokio::time::sleep(PLANNING_DELAY).await,
                 () = closes => {}
             }
         }
-        let mut state = self.state();
+        let mut state = self.lock_state();
         (state.activity, state.is_urgent) = (Activity::Idle, false);
         state.rounds += 1;
     }
 
     /// Revalidates the metadata of the repositories in use and downloads any missing package indexes.
     async fn check_metadata(&self) {
-        self.state().activity = Activity::Checking;
+        self.lock_state().activity = Activity::Checking;
         self.load_configured().await;
         let (now, age) = (self.0.clock.now(), (self.0.config.interval / 2).min(SITE_FRESHNESS));
         let (snapshots, fetcher) = (&self.0.snapshots, &self.0.fetcher);
-        for view in fetcher.handles().options.generations.views().iter().filter(|view| plan::is_in_use(view, now)) {
-            if let Err(fault) = snapshots.refresh(&view.url, age, &self.0.throttle).await {
+        for view in fetcher.services().options.generations.views().iter().filter(|view| plan::is_in_use(view, now)) {
+            if let Err(fault) = snapshots.refresh_top_level(&view.url, age, &self.0.throttle).await {
                 tracing::info!(url = %view.url, %fault, "the prefetcher cannot check for new metadata");
             }
         }
-        for view in fetcher.handles().options.generations.views().iter().filter(|view| plan::is_in_use(view, now)) {
+        for view in fetcher.services().options.generations.views().iter().filter(|view| plan::is_in_use(view, now)) {
             // Clients that already have the package indexes never request them from a new node, so fetch them here.
             self.fetch_initial_indexes(&view.url).await;
             for list in &view.missing {
@@ -297,18 +297,19 @@ impl Prefetcher {
         }
     }
 
-    async fn plan(&self) {
-        self.state().activity = Activity::Planning;
+    async fn update_plan(&self) {
+        self.lock_state().activity = Activity::Planning;
         let now = self.0.clock.now();
         let popular: Vec<(String, f64)> = match self.0.config.popular {
-            true => self.0.site.popular(POPULAR_MAX).into_iter().map(|it| (it.name, it.demand)).collect(),
+            true => self.0.site.popular_packages(POPULAR_MAX).into_iter().map(|it| (it.name, it.demand)).collect(),
             false => Vec::new(),
         };
         let popular: Vec<_> = popular.into_iter().filter(|(_, demand)| *demand >= POPULAR_DEMAND_MIN).collect();
-        let (views, listed) = (self.0.fetcher.handles().options.generations.views(), self.0.config.prepopulate.clone());
-        let bytes_max = self.0.fetcher.handles().store.usage().limit_bytes / 100 * CACHE_PERCENT_MAX;
-        let made = tasks::blocking("plan", move || {
-            plan::plan(&views, PlanOptions { popular: &popular, listed: &listed, bytes_max }, now)
+        let (views, listed) =
+            (self.0.fetcher.services().options.generations.views(), self.0.config.prepopulate.clone());
+        let bytes_max = self.0.fetcher.services().store.usage().limit_bytes / 100 * CACHE_PERCENT_MAX;
+        let made = tasks::run_blocking("plan", move || {
+            plan::plan_prefetch(&views, PlanOptions { popular: &popular, listed: &listed, bytes_max }, now)
         });
         let Ok(made) =
             made.await.inspect_err(|error| tracing::error!(%error, "the prefetcher cannot plan its downloads"))
@@ -316,25 +317,25 @@ impl Prefetcher {
             return;
         };
         let since: BTreeMap<Url, Timestamp> =
-            self.state().items.iter().map(|item| (item.wanted.url.clone(), item.since)).collect();
-        let mut items = Vec::with_capacity(made.wanted.len());
-        for wanted in made.wanted {
+            self.lock_state().items.iter().map(|item| (item.file.url.clone(), item.since)).collect();
+        let mut items = Vec::with_capacity(made.files.len());
+        for wanted in made.files {
             let is_present = self.0.fetcher.is_cached_in_site(&wanted.url, wanted.checksum.as_ref()).await;
-            let phase = if is_present { Phase::Present } else { Phase::Waiting };
-            items.push(Item { since: since.get(&wanted.url).copied().unwrap_or(now), wanted, phase });
+            let phase = if is_present { PrefetchPhase::Present } else { PrefetchPhase::Waiting };
+            items.push(PrefetchItem { since: since.get(&wanted.url).copied().unwrap_or(now), file: wanted, phase });
         }
-        let mut state = self.state();
+        let mut state = self.lock_state();
         (state.items, state.missing, state.is_truncated) = (items, made.missing, made.is_truncated);
     }
 
     /// Downloads the planned files: first those that this node coordinates, then those that other nodes have not
     /// fetched.
-    async fn fetch(&self, is_urgent: bool) {
-        self.state().activity = Activity::Fetching;
+    async fn fetch_planned_files(&self, is_urgent: bool) {
+        self.lock_state().activity = Activity::Fetching;
         for is_own in [true, false] {
             for index in 0.. {
-                let (wanted, since) = match self.state().items.get(index) {
-                    Some(item) if item.phase == Phase::Waiting => (item.wanted.clone(), item.since),
+                let (wanted, since) = match self.lock_state().items.get(index) {
+                    Some(item) if item.phase == PrefetchPhase::Waiting => (item.file.clone(), item.since),
                     Some(_) => continue,
                     None => break,
                 };
@@ -343,19 +344,19 @@ impl Prefetcher {
                     continue;
                 }
                 if !is_own && !is_urgent && self.wait_for_peer_download(&wanted, since).await {
-                    self.set_phase(index, Phase::Present);
+                    self.set_phase(index, PrefetchPhase::Present);
                     continue;
                 }
-                self.set_phase(index, Phase::Fetching);
+                self.set_phase(index, PrefetchPhase::Fetching);
                 let fetched = match fetcher.is_cached_in_site(&wanted.url, wanted.checksum.as_ref()).await {
                     true => Ok(()),
                     false => fetcher.prefetch(&wanted.url, wanted.checksum.as_ref(), &self.0.throttle).await,
                 };
                 self.set_phase(index, match fetched {
-                    Ok(()) => Phase::Present,
+                    Ok(()) => PrefetchPhase::Present,
                     Err(fault) => {
                         tracing::info!(url = %wanted.url, %fault, "the prefetcher cannot download a file; it will retry in the next round");
-                        Phase::Failed(fault.to_string())
+                        PrefetchPhase::Failed(fault.to_string())
                     }
                 });
             }
@@ -364,30 +365,31 @@ impl Prefetcher {
 
     /// Returns whether this node is the coordinator for the file, and so responsible for downloading it.
     fn is_coordinator_for(&self, wanted: &PlannedFile) -> bool {
-        let (key, classified) = self.0.fetcher.handles().options.resolve_url(&wanted.url, wanted.checksum.as_ref());
+        let (key, classified) = self.0.fetcher.services().options.resolve_url(&wanted.url, wanted.checksum.as_ref());
         self.0.site.is_alone() || self.0.site.is_coordinator_for(&classified.key(&key))
     }
 
-    /// Waits until `GRACE` after `since` for another node to download the file. Returns whether the site now has it.
+    /// Waits until `GRACE_PERIOD` after `since` for another node to download the file. Returns whether the site now has
+    /// it.
     async fn wait_for_peer_download(&self, wanted: &PlannedFile, since: Timestamp) -> bool {
         loop {
             if self.0.fetcher.is_cached_in_site(&wanted.url, wanted.checksum.as_ref()).await {
                 return true;
             }
-            if self.0.clock.now().since(since) >= GRACE {
+            if self.0.clock.now().since(since) >= GRACE_PERIOD {
                 return false;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn set_phase(&self, index: usize, phase: Phase) {
-        if let Some(item) = self.state().items.get_mut(index) {
+    fn set_phase(&self, index: usize, phase: PrefetchPhase) {
+        if let Some(item) = self.lock_state().items.get_mut(index) {
             item.phase = phase;
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, PrefetcherState> {
         self.0.state.lock()
     }
 }

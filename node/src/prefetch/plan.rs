@@ -17,7 +17,7 @@ const IN_USE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 const ASSUMED_IMAGE_BYTES: u64 = 1024 * 1024 * 1024;
 
 /// Maximum number of files in a plan.
-const WANTED_MAX: usize = 20_000;
+const PLANNED_FILES_MAX: usize = 20_000;
 
 /// Maximum number of missing packages that a plan reports.
 const MISSING_MAX: usize = 100;
@@ -61,7 +61,7 @@ pub(super) enum PlanReason {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct PrefetchPlan {
     /// The files to download, highest priority first and without duplicates.
-    pub wanted: Vec<PlannedFile>,
+    pub files: Vec<PlannedFile>,
     /// Descriptions of the packages that no repository in use has. For a dependency, this includes the package that
     /// needs it.
     pub missing: Vec<String>,
@@ -75,30 +75,30 @@ pub(super) fn is_in_use(view: &RepositoryView, now: Timestamp) -> bool {
 }
 
 /// Builds the prefetch plan. This scans every package of every repository in use, which takes a few tenths of a second.
-pub(super) fn plan(views: &[RepositoryView], options: PlanOptions<'_>, now: Timestamp) -> PrefetchPlan {
+pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, now: Timestamp) -> PrefetchPlan {
     let in_use: Vec<&RepositoryView> = views.iter().filter(|view| is_in_use(view, now)).collect();
-    let (listed, missing) = listed(&in_use, options.listed);
+    let (listed, missing) = plan_listed(&in_use, options.listed);
     let (mut seen, mut bytes) = (BTreeSet::new(), 0_u64);
     let mut plan = PrefetchPlan { missing, ..PrefetchPlan::default() };
-    for wanted in popular(&in_use, options.popular).into_iter().chain(listed) {
+    for wanted in plan_popular(&in_use, options.popular).into_iter().chain(listed) {
         if !seen.insert(wanted.url.clone()) {
             continue;
         }
         let is_measured = wanted.checksum.as_ref().is_none_or(|checksum| checksum.size.is_some());
         let with = bytes.saturating_add(if is_measured { wanted.size } else { ASSUMED_IMAGE_BYTES });
-        if with > options.bytes_max || plan.wanted.len() >= WANTED_MAX {
+        if with > options.bytes_max || plan.files.len() >= PLANNED_FILES_MAX {
             plan.is_truncated = true;
             continue;
         }
         bytes = with;
-        plan.wanted.push(wanted);
+        plan.files.push(wanted);
     }
     plan
 }
 
 /// Selects the newest version of each popular package if it is new since the earlier generation. The result is sorted
 /// by demand.
-fn popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedFile> {
+fn plan_popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedFile> {
     let demands: HashMap<&str, f64> = popular.iter().map(|(name, demand)| (name.as_str(), *demand)).collect();
     let mut wanted = Vec::new();
     if demands.is_empty() {
@@ -106,22 +106,22 @@ fn popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedF
     }
     for view in views.iter().filter(|view| !view.earlier.is_empty()) {
         let mut newest: BTreeMap<&str, (&Catalogue, usize, &str)> = BTreeMap::new();
-        for list in &view.lists {
-            let briefs = (0..list.len()).filter_map(|index| Some((index, list.summary(index)?)));
+        for catalogue in &view.catalogues {
+            let briefs = (0..catalogue.len()).filter_map(|index| Some((index, catalogue.summary(index)?)));
             for (index, brief) in briefs {
                 let called = package_name_from_path(&format!("{}{}", view.base, brief.path));
                 let Some((name, _)) = called.and_then(|called| demands.get_key_value(called.as_str())) else {
                     continue;
                 };
-                let is_newer = |than: &str| list.metadata().compare_versions(brief.version, than).is_gt();
+                let is_newer = |than: &str| catalogue.metadata().compare_versions(brief.version, than).is_gt();
                 if newest.get(name).is_none_or(|(_, _, version)| is_newer(version)) {
-                    newest.insert(name, (list, index, brief.version));
+                    newest.insert(name, (catalogue, index, brief.version));
                 }
             }
         }
-        for (name, (list, index, _)) in newest {
+        for (name, (catalogue, index, _)) in newest {
             let demand = demands.get(name).copied().unwrap_or_default();
-            let file = file(view, list, index, PlanReason::Popular(demand));
+            let file = planned_file(view, catalogue, index, PlanReason::Popular(demand));
             let was_there = |path: &str| view.earlier.iter().any(|earlier| earlier.by_path(path).is_some());
             wanted.extend(file.filter(|(path, _)| !was_there(path)).map(|(_, wanted)| wanted));
         }
@@ -137,34 +137,36 @@ fn popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedF
 /// The package indexes used by machines with the same family, release and architecture.
 #[derive(Default)]
 struct IndexGroup<'o> {
-    lists: Vec<(&'o RepositoryView, &'o Catalogue)>,
+    catalogues: Vec<(&'o RepositoryView, &'o Catalogue)>,
 }
 
 /// Resolves `names` and their dependencies for each kind of machine. Returns the files and the missing packages.
-fn listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec<String>) {
+fn plan_listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (mut wanted, mut unmet) = (Vec::new(), BTreeSet::new());
     let mut unknown: BTreeMap<&str, usize> = BTreeMap::new();
-    let groups = if names.is_empty() { BTreeMap::new() } else { groups(views) };
+    let groups = if names.is_empty() { BTreeMap::new() } else { group_indexes(views) };
     for ((family, release, arch), group) in &groups {
         let Some(metadata) = family.metadata() else { continue };
-        let stock = CatalogueSet(group.lists.iter().map(|(_, list)| *list).collect());
+        let stock = CatalogueSet(group.catalogues.iter().map(|(_, catalogue)| *catalogue).collect());
         let resolution =
             resolve::resolve(&stock, metadata, Some(arch).filter(|arch| !arch.is_empty()).map(|it| &**it), &names);
         // Add every package as a dependency for now. Those that match `names` are marked as listed below.
         for index in &resolution.packages {
-            let Some((list, index)) = stock.find(*index) else { continue };
-            let Some((view, _)) = group.lists.iter().find(|(_, one)| std::ptr::eq(*one, list)) else { continue };
-            wanted.extend(file(view, list, index, PlanReason::Dependency).map(|(_, wanted)| wanted));
+            let Some((catalogue, index)) = stock.find(*index) else { continue };
+            let Some((view, _)) = group.catalogues.iter().find(|(_, one)| std::ptr::eq(*one, catalogue)) else {
+                continue;
+            };
+            wanted.extend(planned_file(view, catalogue, index, PlanReason::Dependency).map(|(_, wanted)| wanted));
         }
         for missing in resolution.missing {
-            match (missing.needed_by, names.iter().find(|name| **name == missing.what)) {
+            match (missing.needed_by, names.iter().find(|name| **name == missing.dependency)) {
                 (None, Some(name)) => *unknown.entry(name).or_default() += 1,
                 (by, _) => {
                     let by = by.unwrap_or_default();
                     unmet.insert(format!(
                         "{} (needed by {by}, {} {arch})",
-                        missing.what,
+                        missing.dependency,
                         release.as_deref().unwrap_or("any release")
                     ));
                 }
@@ -177,7 +179,7 @@ fn listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec
             wanted.reason = PlanReason::Listed;
         }
     }
-    let images = images(views, &names);
+    let images = plan_images(views, &names);
     let is_image = |name: &str| images.iter().any(|image| resolve::matches_pattern(name, &image.name));
     // Report a name as missing only if it was not found for any kind of machine.
     let is_unknown = |name: &str| groups.is_empty() || unknown.get(name) == Some(&groups.len());
@@ -189,7 +191,7 @@ fn listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec
 }
 
 /// Returns the files in installation trees whose names match one of `names`.
-fn images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
+fn plan_images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
     let wanted = |image: &ListedFile| {
         let name = image.url.as_str().rsplit('/').next()?;
         let (url, checksum, name) = (image.url.clone(), Some(image.checksum.clone()), name.to_owned());
@@ -207,60 +209,64 @@ fn images(views: &[&RepositoryView], names: &[&str]) -> Vec<PlannedFile> {
     views.iter().flat_map(|view| &view.images).filter_map(wanted).collect()
 }
 
-type Kind = (Family, Option<String>, String);
+type IndexGroupKey = (Family, Option<String>, String);
 
 /// Groups package indexes by family, release and architecture. An index whose release is unknown joins the groups of
 /// all releases.
-fn groups<'o>(views: &[&'o RepositoryView]) -> BTreeMap<Kind, IndexGroup<'o>> {
-    let mut groups: BTreeMap<Kind, IndexGroup<'o>> = BTreeMap::new();
+fn group_indexes<'o>(views: &[&'o RepositoryView]) -> BTreeMap<IndexGroupKey, IndexGroup<'o>> {
+    let mut groups: BTreeMap<IndexGroupKey, IndexGroup<'o>> = BTreeMap::new();
     let mut for_all = Vec::new();
     for view in views {
-        let release = release(&view.url);
-        for list in &view.lists {
-            let Some(arch) = main_arch(list) else { continue };
+        let release = release_of(&view.url);
+        for catalogue in &view.catalogues {
+            let Some(arch) = main_arch(catalogue) else { continue };
             match &release {
-                Some(_) => groups.entry((list.family(), release.clone(), arch)).or_default().lists.push((view, list)),
-                None => for_all.push((*view, &**list, arch)),
+                Some(_) => groups
+                    .entry((catalogue.family(), release.clone(), arch))
+                    .or_default()
+                    .catalogues
+                    .push((view, catalogue)),
+                None => for_all.push((*view, &**catalogue, arch)),
             }
         }
     }
-    for (view, list, arch) in for_all {
-        let fits = |kind: &Kind| kind.0 == list.family() && (arch.is_empty() || kind.2 == arch);
+    for (view, catalogue, arch) in for_all {
+        let fits = |kind: &IndexGroupKey| kind.0 == catalogue.family() && (arch.is_empty() || kind.2 == arch);
         let mut fitting: Vec<&mut IndexGroup<'o>> =
             groups.iter_mut().filter(|(kind, _)| fits(kind)).map(|(_, group)| group).collect();
         if fitting.is_empty() {
-            groups.entry((list.family(), None, arch)).or_default().lists.push((view, list));
+            groups.entry((catalogue.family(), None, arch)).or_default().catalogues.push((view, catalogue));
             continue;
         }
-        fitting.iter_mut().for_each(|group| group.lists.push((view, list)));
+        fitting.iter_mut().for_each(|group| group.catalogues.push((view, catalogue)));
     }
     groups
 }
 
 /// Returns the most common architecture in a package index, or an empty string if all its packages are
 /// architecture-independent. Returns `None` if it has no binary packages.
-fn main_arch(list: &Catalogue) -> Option<String> {
-    let family = list.metadata();
-    let counted = || list.arches().iter().filter(|(arch, _)| !family.is_source(arch));
+fn main_arch(catalogue: &Catalogue) -> Option<String> {
+    let family = catalogue.metadata();
+    let counted = || catalogue.arches().iter().filter(|(arch, _)| !family.is_source(arch));
     counted().next()?;
     let most = counted().filter(|(arch, _)| !family.is_arch_independent(arch)).max_by_key(|(_, count)| **count);
     Some(most.map(|(arch, _)| arch.clone()).unwrap_or_default())
 }
 
 /// Infers a repository's distribution release from the URL of its top-level metadata.
-fn release(root: &Url) -> Option<String> {
-    let dirs: Vec<&str> = root.path().split('/').filter(|dir| !dir.is_empty()).collect();
-    root::locate(root)?.kind.metadata()?.release(&dirs)
+fn release_of(top_level: &Url) -> Option<String> {
+    let dirs: Vec<&str> = top_level.path().split('/').filter(|dir| !dir.is_empty()).collect();
+    root::locate_top_level(top_level)?.kind.metadata()?.release_name(&dirs)
 }
 
-/// Builds the plan entry for the package at `index` in `list`. Also returns its path relative to the base URL.
-pub(super) fn file(
+/// Builds the plan entry for the package at `index` in `catalogue`. Also returns its path relative to the base URL.
+pub(super) fn planned_file(
     view: &RepositoryView,
-    list: &Catalogue,
+    catalogue: &Catalogue,
     index: usize,
     why: PlanReason,
 ) -> Option<(String, PlannedFile)> {
-    let package = list.package(index)?;
+    let package = catalogue.package(index)?;
     let url = request_url(&view.base, &package.path)?;
     let checksum = package.checksum();
     let name = package_name_from_path(url.as_str()).unwrap_or_else(|| format!("{}:{}", package.name, package.arch));
@@ -273,9 +279,9 @@ mod tests {
     use crate::content::{Algorithm, Digest};
     use std::sync::Arc;
 
-    const DAY: u64 = 24 * 3600 * 1000;
+    const DAY_MILLIS: u64 = 24 * 3600 * 1000;
 
-    fn list(family: Family, text: &str) -> Arc<Catalogue> {
+    fn catalogue(family: Family, text: &str) -> Arc<Catalogue> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("list");
         Catalogue::write(family, text.as_bytes(), &path).unwrap();
@@ -283,7 +289,7 @@ mod tests {
     }
 
     /// Builds a Debian catalogue from lines of the form `NAME VERSION ARCH SIZE [DEPENDENCIES]`.
-    fn debs(lines: &str) -> Arc<Catalogue> {
+    fn deb_catalogue(lines: &str) -> Arc<Catalogue> {
         let paragraph = |line: &str| {
             let mut words = line.splitn(5, ' ');
             let mut word = || words.next().unwrap_or_default();
@@ -293,17 +299,19 @@ mod tests {
                 "Package: {name}\nVersion: {version}\nArchitecture: {arch}\nFilename: pool/{name}_{version}_{arch}.deb\nSize: {size}\nSHA256: {sha}\nDepends: {needs}\n\n"
             )
         };
-        list(Family::Deb, &lines.lines().map(paragraph).collect::<String>())
+        catalogue(Family::Deb, &lines.lines().map(paragraph).collect::<String>())
     }
 
-    fn outlook(url: &str, lists: &[&Arc<Catalogue>], earlier: &[&Arc<Catalogue>]) -> RepositoryView {
+    fn repository_view(url: &str, package_indexes: &[&Arc<Catalogue>], earlier: &[&Arc<Catalogue>]) -> RepositoryView {
         let url = Url::parse(url).unwrap();
         let base = url.as_str().split("dists").next().unwrap().to_owned();
-        let all = |lists: &[&Arc<Catalogue>]| lists.iter().map(|list| Arc::clone(list)).collect();
+        let all = |package_indexes: &[&Arc<Catalogue>]| {
+            package_indexes.iter().map(|catalogue| Arc::clone(catalogue)).collect()
+        };
         RepositoryView {
             base,
-            requested_at: Timestamp(100 * DAY),
-            lists: all(lists),
+            requested_at: Timestamp(100 * DAY_MILLIS),
+            catalogues: all(package_indexes),
             earlier: all(earlier),
             missing: vec![],
             images: vec![],
@@ -315,41 +323,48 @@ mod tests {
         let popular: Vec<_> = popular.iter().map(|(name, demand)| ((*name).to_owned(), *demand)).collect();
         let listed: Vec<_> = listed.iter().map(|name| (*name).to_owned()).collect();
         let options = PlanOptions { popular: &popular, listed: &listed, bytes_max: 1000 };
-        plan(views, options, Timestamp(day * DAY))
+        plan_prefetch(views, options, Timestamp(day * DAY_MILLIS))
     }
 
     fn files(plan: &PrefetchPlan) -> Vec<&str> {
-        plan.wanted.iter().map(|wanted| wanted.url.as_str().rsplit('/').next().unwrap()).collect()
+        plan.files.iter().map(|wanted| wanted.url.as_str().rsplit('/').next().unwrap()).collect()
     }
 
     #[test]
     fn new_versions_of_popular_packages_are_planned_by_demand() {
-        let old = debs("vlc 1 amd64 10\nmc 1 amd64 5\nrare 1 amd64 5\nvlc 1 arm64 9");
-        let new = debs("vlc 2 amd64 11\nvlc 10 amd64 12\nmc 2 amd64 6\nrare 2 amd64 5\nvlc 1 arm64 9\nnew 1 amd64 1");
-        let root = "http://a.example.org/d/dists/s/InRelease";
+        let old = deb_catalogue("vlc 1 amd64 10\nmc 1 amd64 5\nrare 1 amd64 5\nvlc 1 arm64 9");
+        let new = deb_catalogue(
+            "vlc 2 amd64 11\nvlc 10 amd64 12\nmc 2 amd64 6\nrare 2 amd64 5\nvlc 1 arm64 9\nnew 1 amd64 1",
+        );
+        let top_level = "http://a.example.org/d/dists/s/InRelease";
         let demand = [("vlc:amd64", 2.0), ("mc:amd64", 3.0), ("vlc:arm64", 9.0), ("new:amd64", 1.0)];
-        let views = [outlook(root, &[&new], &[&old])];
+        let views = [repository_view(top_level, &[&new], &[&old])];
         let planned = plan_at(&views, &demand, &[], 100);
         assert_eq!(files(&planned), ["mc_2_amd64.deb", "vlc_10_amd64.deb", "new_1_amd64.deb"]);
-        let vlc = &planned.wanted[1];
+        let vlc = &planned.files[1];
         assert_eq!(vlc.url.as_str(), "http://a.example.org/d/pool/vlc_10_amd64.deb");
         assert_eq!((vlc.size, vlc.checksum.as_ref().and_then(|checksum| checksum.size)), (12, Some(12)));
         assert_eq!((vlc.reason, &*vlc.name, &*vlc.version), (PlanReason::Popular(2.0), "vlc:amd64", "10"));
         assert_eq!(files(&plan_at(&views, &demand, &[], 131)), [""; 0], "nobody uses it any more");
-        assert_eq!(files(&plan_at(&[outlook(root, &[&new], &[])], &demand, &[], 100)), [""; 0], "nothing is new");
+        assert_eq!(
+            files(&plan_at(&[repository_view(top_level, &[&new], &[])], &demand, &[], 100)),
+            [""; 0],
+            "nothing is new"
+        );
     }
 
     #[test]
     fn listed_packages_are_planned_with_dependencies_for_each_release() {
-        let main = debs("vlc 1 amd64 10 libc, libx | liby, gone\nlibc 1 amd64 10\nvlc 1 all 1");
-        let updates = debs("libc 2 amd64 10\nlibx 1 all 10");
-        let next = debs("vlc 5 amd64 10 libc\nlibc 5 amd64 10\ngstreamer-a 1 amd64 10\ngstreamer-b 1 amd64 10");
-        let extra = debs("liby 1 amd64 10\ncodecs 1 amd64 10");
+        let main = deb_catalogue("vlc 1 amd64 10 libc, libx | liby, gone\nlibc 1 amd64 10\nvlc 1 all 1");
+        let updates = deb_catalogue("libc 2 amd64 10\nlibx 1 all 10");
+        let next =
+            deb_catalogue("vlc 5 amd64 10 libc\nlibc 5 amd64 10\ngstreamer-a 1 amd64 10\ngstreamer-b 1 amd64 10");
+        let extra = deb_catalogue("liby 1 amd64 10\ncodecs 1 amd64 10");
         let views = [
-            outlook("http://a.example.org/dists/s/InRelease", &[&main], &[]),
-            outlook("http://a.example.org/dists/s-updates/InRelease", &[&updates], &[]),
-            outlook("http://a.example.org/dists/t/InRelease", &[&next], &[]),
-            outlook("http://b.example.org/InRelease", &[&extra], &[]),
+            repository_view("http://a.example.org/dists/s/InRelease", &[&main], &[]),
+            repository_view("http://a.example.org/dists/s-updates/InRelease", &[&updates], &[]),
+            repository_view("http://a.example.org/dists/t/InRelease", &[&next], &[]),
+            repository_view("http://b.example.org/InRelease", &[&extra], &[]),
         ];
         let planned = plan_at(&views, &[], &["vlc", "gstreamer*", "codecs", "nothing"], 100);
         let expected = [
@@ -363,7 +378,7 @@ mod tests {
             "libc_5_amd64.deb",
         ];
         assert_eq!(files(&planned), expected);
-        let why: Vec<PlanReason> = planned.wanted.iter().take(3).map(|wanted| wanted.reason).collect();
+        let why: Vec<PlanReason> = planned.files.iter().take(3).map(|wanted| wanted.reason).collect();
         assert_eq!(why, [PlanReason::Listed, PlanReason::Listed, PlanReason::Dependency]);
         assert_eq!(planned.missing, ["nothing", "gone (needed by vlc, s amd64)"]);
         assert_eq!(plan_at(&[], &[], &["vlc"], 100).missing, ["vlc"]);
@@ -376,11 +391,15 @@ mod tests {
             url: Url::parse(&format!("http://a.example.org/os/images/{path}")).unwrap(),
             checksum: ExpectedChecksum { digest: digest.clone(), size: None },
         };
-        let mut tree = outlook("http://a.example.org/os/.treeinfo", &[], &[]);
+        let mut tree = repository_view("http://a.example.org/os/.treeinfo", &[], &[]);
         tree.images = ["boot.iso", "install.img", "pxeboot/vmlinuz"].map(image).to_vec();
         let options = ["vmlinuz", "install.*", "vlc"].map(str::to_owned);
         let of = |bytes_max| {
-            plan(&[tree.clone()], PlanOptions { popular: &[], listed: &options, bytes_max }, Timestamp(100 * DAY))
+            plan_prefetch(
+                &[tree.clone()],
+                PlanOptions { popular: &[], listed: &options, bytes_max },
+                Timestamp(100 * DAY_MILLIS),
+            )
         };
         assert_eq!(
             (files(&of(2 * ASSUMED_IMAGE_BYTES)), of(2 * ASSUMED_IMAGE_BYTES).missing),
@@ -394,8 +413,8 @@ mod tests {
 
     #[test]
     fn files_beyond_the_size_limit_are_left_out() {
-        let main = debs("a 1 amd64 600\nb 1 amd64 500\nc 1 amd64 300\nd+e~f:g#h 1 amd64 1");
-        let views = [outlook("http://a.example.org/dists/s/InRelease", &[&main], &[])];
+        let main = deb_catalogue("a 1 amd64 600\nb 1 amd64 500\nc 1 amd64 300\nd+e~f:g#h 1 amd64 1");
+        let views = [repository_view("http://a.example.org/dists/s/InRelease", &[&main], &[])];
         let planned = plan_at(&views, &[], &["a", "b", "c", "a", "d*"], 100);
         assert_eq!(files(&planned), ["a_1_amd64.deb", "c_1_amd64.deb", "d+e~f:g%23h_1_amd64.deb"]);
         assert!(planned.is_truncated);
@@ -412,7 +431,7 @@ mod tests {
             ("http://a.example.org/alpine/v3.20/main/x86_64/APKINDEX.tar.gz", Some("v3.20")),
             ("http://a.example.org/core/os/x86_64/core.db", None),
         ] {
-            assert_eq!(release(&Url::parse(url).unwrap()).as_deref(), expected, "{url}");
+            assert_eq!(release_of(&Url::parse(url).unwrap()).as_deref(), expected, "{url}");
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-const DAY: u64 = 24 * 3600;
+const DAY_SECONDS: u64 = 24 * 3600;
 
 /// Returns the time until the prefetch window opens, or zero if it is open. The window's start and end are minutes
 /// since midnight. An end before the start means the next day.
-pub(super) fn until_open(window: Option<(u16, u16)>, second_of_day: u64) -> Duration {
+pub(super) fn time_until_window(window: Option<(u16, u16)>, second_of_day: u64) -> Duration {
     let Some((start, end)) = window.map(|(start, end)| (u64::from(start) * 60, u64::from(end) * 60)) else {
         return Duration::ZERO;
     };
@@ -15,13 +15,17 @@ pub(super) fn until_open(window: Option<(u16, u16)>, second_of_day: u64) -> Dura
         false => second_of_day >= start || second_of_day < end,
     };
     // A window with the same start and end is open all day.
-    if is_open || start == end { Duration::ZERO } else { Duration::from_secs((start + DAY - second_of_day) % DAY) }
+    if is_open || start == end {
+        Duration::ZERO
+    } else {
+        Duration::from_secs((start + DAY_SECONDS - second_of_day) % DAY_SECONDS)
+    }
 }
 
 /// Returns the time until the next check for new metadata. All nodes check at about the same time, so that they can
 /// share one upstream request. Each node adds a small delay derived from `stagger`, an arbitrary number, so that one of
 /// them goes first.
-pub(super) fn until_next_check(interval: Duration, now_millis: u64, stagger: u64) -> Duration {
+pub(super) fn time_until_next_check(interval: Duration, now_millis: u64, stagger: u64) -> Duration {
     let interval = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX).max(1);
     let stagger = stagger % (interval / 4).clamp(1, 60_000);
     let since = now_millis.wrapping_sub(stagger) % interval;
@@ -35,7 +39,7 @@ mod tests {
     #[test]
     fn wait_is_zero_inside_the_window_and_lasts_until_its_start_otherwise() {
         let hour = |hour: u64| hour * 3600;
-        let until = |window, at| until_open(window, at).as_secs();
+        let until = |window, at| time_until_window(window, at).as_secs();
         assert_eq!(until(None, hour(3)), 0);
         let night = Some((60, 360));
         assert_eq!([0, 1, 5, 6, 23].map(|at| until(night, hour(at))), [hour(1), 0, 0, hour(19), hour(2)]);
@@ -48,7 +52,8 @@ mod tests {
     #[test]
     fn staggered_nodes_check_within_the_same_minute() {
         let hour = Duration::from_secs(3600);
-        let at = |now: u64, stagger| now + u64::try_from(until_next_check(hour, now, stagger).as_millis()).unwrap();
+        let at =
+            |now: u64, stagger| now + u64::try_from(time_until_next_check(hour, now, stagger).as_millis()).unwrap();
         for now in [5 * 3_600_000, 5 * 3_600_000 + 1, 6 * 3_600_000 - 1] {
             assert_eq!(at(now, 0), 6 * 3_600_000);
             for stagger in [1, 59_999, 123_456_789] {
@@ -59,6 +64,6 @@ mod tests {
                 assert!(first > now);
             }
         }
-        assert!(until_next_check(Duration::from_millis(1), 7, 3) > Duration::ZERO);
+        assert!(time_until_next_check(Duration::from_millis(1), 7, 3) > Duration::ZERO);
     }
 }

@@ -21,16 +21,16 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Joins a repository's URL and a path outside it, so that the key matches that of a client that does not normalise
 /// paths.
-const ABOVE: &str = "/..";
+const PARENT_DIR_SEGMENT: &str = "/..";
 
 impl Proxy {
     /// Returns the cache key and upstream URLs for a path outside the configured repository that the client uses.
     /// `path` must start with a slash.
     pub fn above_repository(&self, client: ClientConnection, path: &str) -> Option<ResolvedUrl> {
-        let repos = &self.handles().options.repos;
+        let repos = &self.services().options.repos;
         let name = self.snapshots.repository_of(client)?;
         let mirrors = repos.mirrors(&name);
-        let key = repos.resolve_path(&name, &format!("{ABOVE}{path}")).ok()?.key;
+        let key = repos.resolve_path(&name, &format!("{PARENT_DIR_SEGMENT}{path}")).ok()?.key;
         let sources: Vec<Url> = mirrors.iter().flat_map(|mirror| urls_in_parent_dirs(mirror, path)).collect();
         (!sources.is_empty()).then_some(ResolvedUrl { key, sources })
     }
@@ -57,13 +57,13 @@ impl Proxy {
         expected: &ExpectedContent,
         by_path: &ExpectedContent,
     ) -> Option<ProxyResponse> {
-        let entry = self.handles().find(&request.key, by_path).await?;
-        let fetch = request.to_fetch(expected);
+        let entry = self.services().find_stored(&request.key, by_path).await?;
+        let fetch = request.to_fetch_request(expected);
         let is_same = tokio::time::timeout(TIMEOUT, self.fetcher.mirror_has_same_file(&fetch, &entry)).await;
         if !is_same.unwrap_or_default() {
             return None;
         }
-        let blob = self.handles().store.open_blob(&entry).await.ok()?;
+        let blob = self.services().store.open_blob(&entry).await.ok()?;
         Some(self.stored_response(request, entry, blob, Outcome::RefreshUnmodified))
     }
 
@@ -73,11 +73,11 @@ impl Proxy {
         let Some(algorithm) = by_path.digest().map(Digest::algorithm) else { return };
         let (proxy, key) = (self.clone(), url.key_hash());
         tasks::spawn("name by content", async move {
-            if let Some(download) = proxy.handles().downloads.join(&key) {
-                download.completed().await;
+            if let Some(download) = proxy.services().downloads.join(&key) {
+                download.wait_for_completion().await;
             }
-            if let Ok(Some(entry)) = proxy.handles().store.lookup(key).await {
-                let _ = proxy.handles().store.with_digest(&entry, algorithm).await;
+            if let Ok(Some(entry)) = proxy.services().store.lookup(key).await {
+                let _ = proxy.services().store.with_digest(&entry, algorithm).await;
             }
         });
     }

@@ -1,7 +1,7 @@
 //! Names of the cache entries that the node derives from a URL. These names are never requested from upstream.
 
 use crate::content::Url;
-use crate::family::{Kind, RegistryPath};
+use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::Fault;
 
 /// An entry that is cached under a URL with an additional query string.
@@ -20,7 +20,7 @@ impl DerivedEntry {
     pub(super) fn all_for(url: &Url) -> &'static [Self] {
         match RegistryPath::parse(url.path()) {
             _ if url.query().is_some() => &[],
-            Some(content) if content.kind == Kind::Manifest => &[Self::LastManifest],
+            Some(content) if content.kind == ResourceKind::Manifest => &[Self::LastManifest],
             _ if url.path().ends_with('/') => &[Self::JsonPage, Self::HtmlPage],
             _ => &[],
         }
@@ -30,7 +30,7 @@ impl DerivedEntry {
     ///
     /// # Errors
     /// The name would be longer than a URL can be.
-    pub(crate) fn name(self, url: &Url) -> Result<Url, Fault> {
+    pub(crate) fn url_for(self, url: &Url) -> Result<Url, Fault> {
         let query = match self {
             Self::JsonPage => "json",
             Self::HtmlPage => "html",

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use http::{HeaderMap, StatusCode};
 
-use super::{Content, ProxyResponse};
+use super::{ProxyResponse, ResponseContent};
 use crate::content::Url;
 use crate::upstream::Upstreams;
 
 /// How long to wait before checking whether upstream is down. This is one second longer than it takes to mark a host as
 /// down.
-const TIMEOUT: Duration = Duration::from_secs(6);
+const UNCACHED_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// How long to wait for cached content when upstream is already known to be down.
 const CACHED_TIMEOUT: Duration = Duration::from_millis(500);
@@ -23,9 +23,9 @@ pub(super) async fn fail_fast_for_ostree(
     url: &Url,
     answering: impl Future<Output = ProxyResponse>,
 ) -> ProxyResponse {
-    let is_down = || upstreams.down(url).is_some();
+    let is_down = || upstreams.outage_fault(url).is_some();
     let mut answering = pin!(answering);
-    let timeout = if is_down() { CACHED_TIMEOUT } else { TIMEOUT };
+    let timeout = if is_down() { CACHED_TIMEOUT } else { UNCACHED_TIMEOUT };
     let reply = match tokio::time::timeout(timeout, &mut answering).await {
         Ok(reply) => Some(reply),
         Err(_) if is_down() => None,
@@ -34,7 +34,7 @@ pub(super) async fn fail_fast_for_ostree(
     let is_of_use = |reply: &ProxyResponse| reply.status.is_success() || reply.status == StatusCode::NOT_MODIFIED;
     reply.filter(is_of_use).unwrap_or_else(|| ProxyResponse {
         headers: HeaderMap::new(),
-        content: Content::Empty,
+        content: ResponseContent::Empty,
         ..ProxyResponse::text(StatusCode::NOT_FOUND, "", crate::telemetry::Outcome::Pass)
     })
 }

@@ -12,13 +12,13 @@ use http::header::{AGE, DATE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use quick_cache::Equivalent;
 
-use super::{ClientRequest, Content, Proxy, ProxyResponse, Segments, StoredContent};
-use crate::cluster::site::Tally;
+use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, Segments, StoredContent};
+use crate::cluster::site::RequestTally;
 use crate::content::{Digest, Url};
 use crate::family::{Class, ExpectedContent, classify, package_name};
 use crate::fetch::freshness_state;
 use crate::os::clock::Timestamp;
-use crate::rules::packages::{FreshnessState, RequestDirectives, decide};
+use crate::rules::packages::{FreshnessState, RequestDirectives, cache_decision};
 use crate::rules::{self, CacheDecision};
 use crate::store::HotObject;
 use crate::telemetry::Outcome;
@@ -73,7 +73,7 @@ pub struct RequestLineRef<'a> {
 impl<'a> RequestLineRef<'a> {
     /// Returns the key for a parsed request, or `None` if it is not a GET or has a header that could affect the
     /// response.
-    pub fn of(method: &Method, uri: &'a Uri, headers: &'a HeaderMap) -> Option<Self> {
+    pub fn from_request(method: &Method, uri: &'a Uri, headers: &'a HeaderMap) -> Option<Self> {
         let host = plain_host(headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes())))?;
         let (form, authority) = match (uri.scheme_str(), uri.authority()) {
             (Some("https"), Some(authority)) => (TargetForm::Https, authority.as_str()),
@@ -86,9 +86,13 @@ impl<'a> RequestLineRef<'a> {
         (short && method == Method::GET).then_some(Self { form, authority, path })
     }
 
-    /// Like `of`, but for a raw request target that has not been validated. This is safe because it can only match an
-    /// entry that was created for an identical, validated target.
-    pub fn read(method: &str, target: &'a str, headers: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Option<Self> {
+    /// Like `from_request`, but for a raw request target that has not been validated. This is safe because it can only
+    /// match an entry that was created for an identical, validated target.
+    pub fn from_parts(
+        method: &str,
+        target: &'a str,
+        headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
+    ) -> Option<Self> {
         let (form, rest) = match (target.strip_prefix("http://"), target.strip_prefix("https://")) {
             (Some(rest), _) => (TargetForm::Http, rest),
             (_, Some(rest)) => (TargetForm::Https, rest),
@@ -149,11 +153,11 @@ pub struct FastPathEntry {
     pub class: Class,
     hot: Weak<HotObject>,
     /// Counts the requests for this content.
-    tally: Arc<Tally>,
+    tally: Arc<RequestTally>,
     /// The metadata epoch in which the entry was created. The entry is invalid in any other epoch.
     epoch: u64,
     /// The freshness state of the object. Its age is recomputed for each request.
-    known: FreshnessState,
+    freshness: FreshnessState,
     /// The age of the response when it was received, in seconds.
     initial_age: u64,
     pub outcome: Outcome,
@@ -178,13 +182,17 @@ impl Proxy {
     pub fn fast_path_hit(&self, line: RequestLineRef<'_>, now: Timestamp) -> Option<FastPathHit> {
         let entry = self.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.epoch != self.handles().options.generations.epoch() {
+        if entry.epoch != self.services().options.generations.epoch() {
             return None;
         }
         let unconfirmed_for = now.since(hot.entry.confirmed_at());
-        let known = FreshnessState { unconfirmed_for, ..entry.known };
-        if decide(entry.class, Some(known), RequestDirectives::default(), &self.handles().options.freshness)
-            != CacheDecision::Serve
+        let freshness = FreshnessState { unconfirmed_for, ..entry.freshness };
+        if cache_decision(
+            entry.class,
+            Some(freshness),
+            RequestDirectives::default(),
+            &self.services().options.freshness,
+        ) != CacheDecision::Serve
         {
             return None;
         }
@@ -193,19 +201,19 @@ impl Proxy {
     }
 
     /// Records that a fast path hit is being served, for eviction and popularity statistics.
-    pub fn takes(&self, at_once: &FastPathHit, now: Timestamp) {
+    pub fn try_record_hit(&self, at_once: &FastPathHit, now: Timestamp) {
         let FastPathHit { fast_path_entry: entry, hot, age } = at_once;
         if entry.seen_at.load(Ordering::Relaxed) != *age {
             // One lookup per second is enough to keep the object in the store's hot set.
             entry.seen_at.store(*age, Ordering::Relaxed);
-            self.handles().store.lookup_hot(&hot.entry.key);
+            self.services().store.lookup_hot(&hot.entry.key);
         }
-        self.handles().store.touch(&hot.entry, now);
-        self.handles().site.count_request(&entry.tally);
+        self.services().store.touch(&hot.entry, now);
+        self.services().site.count_request(&entry.tally);
     }
 
     /// Creates a fast path entry from a response that was served from the cache, if the response is eligible.
-    pub(super) fn remember(
+    pub(super) fn cache_fast_path_entry(
         &self,
         request: &ClientRequest,
         wanted: &ExpectedContent,
@@ -213,7 +221,7 @@ impl Proxy {
         reply: &ProxyResponse,
         epoch: u64,
     ) {
-        let (Content::Stored(_, segments), Some(line)) = (&reply.content, &request.line) else { return };
+        let (ResponseContent::Stored(_, segments), Some(line)) = (&reply.content, &request.line) else { return };
         let whole = *segments == Segments::whole(Some(hot.entry.size)) && reply.status == StatusCode::OK;
         // Exclude mutable metadata, whose version depends on the client, and installer files, which depend on the
         // current checksum list.
@@ -223,21 +231,21 @@ impl Proxy {
         if !whole || !is_for_all || !matches!(reply.outcome, Outcome::Hit | Outcome::MemoryHit) {
             return;
         }
-        let now = self.handles().clock.now();
+        let now = self.services().clock.now();
         // Count requests by content, whichever URL they use.
         let key = wanted.digest().and_then(Digest::content_key).unwrap_or(hot.entry.key);
         let entry = FastPathEntry {
             url: request.url.clone(),
             class: wanted.class,
             hot: Arc::downgrade(hot),
-            tally: Tally::new(&key, package_name(&request.url).map(Into::into)),
+            tally: RequestTally::new(&key, package_name(&request.url).map(Into::into)),
             epoch,
-            known: freshness_state(wanted, &hot.entry, now),
+            freshness: freshness_state(wanted, &hot.entry, now),
             initial_age: rules::current_age(&hot.entry.head.headers, now, now).as_secs(),
             outcome: reply.outcome,
             is_dated: reply.headers.contains_key(DATE),
             seen_at: AtomicU64::default(),
-            headers: packed(&reply.headers),
+            headers: pack_headers(&reply.headers),
             text: OnceLock::new(),
         };
         self.fast_path_entries.insert(line.clone(), Arc::new(entry));
@@ -249,7 +257,8 @@ impl FastPathHit {
     pub fn response(&self) -> ProxyResponse {
         let Self { fast_path_entry: entry, hot, age } = self;
         let segments = Segments::whole(Some(hot.entry.size));
-        let content = Content::Stored(StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() }, segments);
+        let content =
+            ResponseContent::Stored(StoredContent { entry: hot.entry.clone(), blob: hot.blob.clone() }, segments);
         ProxyResponse {
             status: StatusCode::OK,
             headers: entry.headers(*age),
@@ -268,7 +277,7 @@ impl FastPathEntry {
     }
 
     /// Returns the serialised response headers without `Age`. `write` is called only once, and its result is cached.
-    pub fn text(&self, write: impl FnOnce(&HeaderMap) -> Box<[u8]>) -> &[u8] {
+    pub fn serialised_head(&self, write: impl FnOnce(&HeaderMap) -> Box<[u8]>) -> &[u8] {
         self.text.get_or_init(|| {
             let mut headers = self.headers(0);
             headers.remove(AGE);
@@ -279,7 +288,7 @@ impl FastPathEntry {
 
 /// Copies the headers so that all values share one buffer. Cloning them then touches a single reference count and few
 /// CPU cache lines, and that count is not contended by responses for other objects.
-fn packed(headers: &HeaderMap) -> HeaderMap {
+fn pack_headers(headers: &HeaderMap) -> HeaderMap {
     let values: Bytes = headers.values().flat_map(|value| value.as_bytes()).copied().collect();
     let mut packed = HeaderMap::with_capacity(headers.len());
     let mut end = 0;
@@ -305,7 +314,7 @@ mod tests {
         for (name, value) in pairs {
             headers.append(*name, HeaderValue::from_static(value));
         }
-        RequestLineRef::of(&method.parse().unwrap(), &uri.parse().unwrap(), &headers).is_some()
+        RequestLineRef::from_request(&method.parse().unwrap(), &uri.parse().unwrap(), &headers).is_some()
     }
 
     #[test]
@@ -361,7 +370,7 @@ mod tests {
             ("[2001:db8::1]", "[2001:db8::1]"),
             ("[2001:db8::1]:80", "[2001:db8::1]"),
         ] {
-            let line = RequestLineRef::read("GET", "/a", [("Host", host.as_bytes())]);
+            let line = RequestLineRef::from_parts("GET", "/a", [("Host", host.as_bytes())]);
             assert_eq!(line, Some(RequestLineRef { form: TargetForm::Origin, authority, path: "/a" }), "{host}");
         }
     }
@@ -390,9 +399,9 @@ mod tests {
                     map.append(name, value);
                     map
                 });
-            let read = RequestLineRef::read("GET", &target, pairs());
+            let read = RequestLineRef::from_parts("GET", &target, pairs());
             let uri = target.parse::<Uri>();
-            let of = uri.as_ref().ok().and_then(|uri| RequestLineRef::of(&Method::GET, uri, &map));
+            let of = uri.as_ref().ok().and_then(|uri| RequestLineRef::from_request(&Method::GET, uri, &map));
             if let (Some(read), Some(of)) = (read, of) {
                 prop_assert_eq!(read, of);
             }

@@ -32,22 +32,22 @@ pub use crate::snapshots::ClientConnection;
 pub(crate) use derived::DerivedEntry;
 pub use fast_path::{FastPathEntry, FastPathHit, RequestLine, RequestLineRef};
 pub use range::{Segment, Segments};
-pub use response::{Content, ProxyResponse, StoredContent};
+pub use response::{ProxyResponse, ResponseContent, StoredContent};
 
-use crate::cluster::site::Tally;
+use crate::cluster::site::RequestTally;
 use crate::config;
 use crate::content::Url;
 use crate::family::{
     Class, Classification, ExpectedContent, Family, VersionSelector, classify, is_libostree, package_name,
 };
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Caching, Download, FetchOutcome, FetchRequest, Fetcher, Services, matches_digest};
+use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, Fetcher, Services, matches_digest};
 use crate::repository::ResolvedUrl;
 use crate::repository::signature::Signature;
 use crate::rules::packages::RequestDirectives;
-use crate::rules::quirks::is_above;
+use crate::rules::quirks::is_in_parent_dir;
 use crate::rules::{CacheDecision, carries_credentials, hops};
-use crate::snapshots::{Reconsidered, ServedMetadata, Snapshots};
+use crate::snapshots::{ChecksumDecision, ServedMetadata, Snapshots};
 use crate::store::{Blob, Entry};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, client_identity_headers};
@@ -74,7 +74,7 @@ pub struct ClientRequest {
 
 impl ClientRequest {
     /// Builds the fetch for this request, assuming that nothing is cached.
-    fn to_fetch(&self, expected: &ExpectedContent) -> FetchRequest {
+    fn to_fetch_request(&self, expected: &ExpectedContent) -> FetchRequest {
         let classification = ResolvedUrl { key: self.key.clone(), sources: self.sources.clone() };
         let mut headers = hops::cdn_loop_headers(&self.headers);
         headers.extend(client_identity_headers(&self.headers));
@@ -108,12 +108,12 @@ pub struct Proxy {
     fast_path_entries: Arc<Cache<RequestLine, Arc<FastPathEntry>>>,
 }
 
-type Cached = Option<(Arc<Entry>, Arc<Blob>)>;
+type CacheLookup = Option<(Arc<Entry>, Arc<Blob>)>;
 
 impl Proxy {
     /// Returns the store, the site and the other components that requests use.
-    pub fn handles(&self) -> &Services {
-        self.fetcher.handles()
+    pub fn services(&self) -> &Services {
+        self.fetcher.services()
     }
 
     pub fn new(services: Services) -> Self {
@@ -130,7 +130,7 @@ impl Proxy {
             self.handle_cacheable(request, body).await.unwrap_or_else(|fault| self.error_response(&fault, &url))
         };
         if has_others {
-            fail_fast_for_ostree(&self.handles().upstreams, &url, answering).await
+            fail_fast_for_ostree(&self.services().upstreams, &url, answering).await
         } else {
             answering.await
         }
@@ -144,7 +144,7 @@ impl Proxy {
         self.check_hops(&request.headers)?;
         let mut classification = classify(&request.key);
         if !classification.class.is_repository_content()
-            && self.handles().options.generations.checksum_from_page(&request.key).is_some()
+            && self.services().options.generations.checksum_from_page(&request.key).is_some()
         {
             // A Python source archive cannot be recognised by its name, only by its link on an index page.
             (classification.class, classification.family) = (Class::Package, Some(Family::Python));
@@ -154,7 +154,7 @@ impl Proxy {
         let reads = request.method == Method::GET || request.method == Method::HEAD;
         match classification.class.is_repository_content() {
             true if reads && !personal => self.serve(&request, &classification).await,
-            false if self.handles().options.freshness.other == config::OtherContent::Rfc9111 => {
+            false if self.services().options.freshness.other == config::OtherContent::Rfc9111 => {
                 self.serve_other_content(request, body).await
             }
             _ => self.pass_and_invalidate(request, body).await,
@@ -165,10 +165,10 @@ impl Proxy {
     /// newest metadata.
     async fn serve(&self, request: &ClientRequest, classification: &Classification) -> Result<ProxyResponse, Fault> {
         let (snapshots, url) = (&self.snapshots, &request.key);
-        if !RequestDirectives::of(&request.headers).only_if_cached {
-            snapshots.follow_root(url, classification, request.client).await;
+        if !RequestDirectives::from_headers(&request.headers).only_if_cached {
+            snapshots.refresh_top_level_for_client(url, classification, request.client).await;
         }
-        let epoch = self.handles().options.generations.epoch();
+        let epoch = self.services().options.generations.epoch();
         let expected = snapshots.expected_content(url, classification, request.client).await;
         let mut refused = None;
         if !snapshots.is_contradicted(url, &expected).await {
@@ -178,15 +178,16 @@ impl Proxy {
             }
             refused = Some(reply);
         }
-        let current = snapshots.reconsider(url, &request.sources, request.client, classification, &expected).await;
+        let current =
+            snapshots.reconsider_checksum(url, &request.sources, request.client, classification, &expected).await;
         match (current, refused) {
-            (Reconsidered::Enforced(current), Some(reply)) if current.digest() == expected.digest() => reply,
-            (Reconsidered::Enforced(current), _) => self.serve_expected(request, current, epoch).await,
-            (Reconsidered::Disputed(current), _) => self.serve_disputed(request, current, epoch).await,
+            (ChecksumDecision::Enforced(current), Some(reply)) if current.digest() == expected.digest() => reply,
+            (ChecksumDecision::Enforced(current), _) => self.serve_expected(request, current, epoch).await,
+            (ChecksumDecision::Disputed(current), _) => self.serve_disputed(request, current, epoch).await,
         }
     }
 
-    /// Serves a package whose checksum every source has contradicted (see [`Reconsidered::Disputed`]).
+    /// Serves a package whose checksum every source has contradicted (see [`ChecksumDecision::Disputed`]).
     async fn serve_disputed(
         &self,
         request: &ClientRequest,
@@ -202,7 +203,7 @@ impl Proxy {
             }
             reply => reply?,
         };
-        if let Content::Growing(reader, _) = &mut reply.content {
+        if let ResponseContent::Partial(reader, _) = &mut reply.content {
             reader.accept_mismatch_from(&request.sources);
         }
         Ok(reply)
@@ -216,21 +217,24 @@ impl Proxy {
         expected: ExpectedContent,
         epoch: u64,
     ) -> Result<ProxyResponse, Fault> {
-        let directives = RequestDirectives::of(&request.headers);
+        let directives = RequestDirectives::from_headers(&request.headers);
         let name = (expected.class == Class::Package).then(|| package_name(&request.key)).flatten().map(Arc::from);
-        self.handles().site.count_request(&Tally::new(&expected.key(&request.key), name));
+        self.services().site.count_request(&RequestTally::new(&expected.key(&request.key), name));
         if let Some(reply) = self.serve_signature(request, &expected, directives).await {
             return Ok(reply);
         }
         if let Some(reply) = self.serve_hot(request, &expected, directives, epoch) {
             return Ok(reply);
         }
-        let checked_at = self.handles().store.publish_count();
-        let download = self.growing(&request.key, &expected).await;
-        let cached = self.cached(request, &expected).await;
+        let checked_at = self.services().store.publish_count();
+        let download = self.running_download(&request.key, &expected).await;
+        let cached = self.look_up_cached(request, &expected).await;
         let is_get = request.method == Method::GET;
-        match (self.handles().decide(&expected, cached.as_ref().map(|(entry, _)| entry), directives), cached, download)
-        {
+        match (
+            self.services().cache_decision(&expected, cached.as_ref().map(|(entry, _)| entry), directives),
+            cached,
+            download,
+        ) {
             (CacheDecision::Serve, Some((entry, blob)), _) => {
                 Ok(self.stored_response(request, entry, blob, Outcome::Hit))
             }
@@ -239,7 +243,7 @@ impl Proxy {
             }
             // `only-if-cached` rules out upstream, but a peer may have the content or be downloading it.
             (CacheDecision::NotCached, ..) => {
-                match self.fetcher.fetch_only_from_peers(&request.to_fetch(&expected)).await {
+                match self.fetcher.fetch_only_from_peers(&request.to_fetch_request(&expected)).await {
                     Some(download) => Ok(self.partial_object_response(request, &download, Outcome::PeerHit)),
                     None => Ok(ProxyResponse::not_cached(request)),
                 }
@@ -247,7 +251,7 @@ impl Proxy {
             (_, _, Some(download)) if is_get => {
                 Ok(self.partial_object_response(request, &download, Outcome::Collapsed))
             }
-            (_, None, _) if !is_get => self.head(request, &expected, directives).await,
+            (_, None, _) if !is_get => self.respond_to_head(request, &expected, directives).await,
             (_, cached, _) => {
                 let by_path = if cached.is_none() { self.expected_by_path(request, &expected) } else { None };
                 if let Some(by_path) = &by_path
@@ -255,12 +259,12 @@ impl Proxy {
                 {
                     return Ok(reply);
                 }
-                let mut fetch = request.to_fetch(&expected);
-                fetch.caching = Caching::Repository { checked_at: Some(checked_at), damaged: None };
+                let mut fetch = request.to_fetch_request(&expected);
+                fetch.caching = CachingPolicy::Repository { checked_at: Some(checked_at), damaged: None };
                 fetch.force_revalidate = directives.revalidate;
                 fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
                 if fetch.cached.is_some() {
-                    self.handles().telemetry.revalidated();
+                    self.services().telemetry.count_revalidation();
                 }
                 let (fetched, has_joined) = self.snapshots.fetch(fetch).await;
                 let served = self.respond_with_outcome(request, &expected, cached, fetched, has_joined).await;
@@ -279,10 +283,10 @@ impl Proxy {
         expected: &ExpectedContent,
         directives: RequestDirectives,
     ) -> Option<ProxyResponse> {
-        let root = Signature::root_of(&request.key)?;
-        let fetch = request.to_fetch(expected);
-        let (entry, outcome) = self.snapshots.signature(&root, fetch, request.client, directives).await?;
-        let blob = self.handles().store.open_blob(&entry).await.ok()?;
+        let top_level = Signature::top_level_of(&request.key)?;
+        let fetch = request.to_fetch_request(expected);
+        let (entry, outcome) = self.snapshots.find_signature(&top_level, fetch, request.client, directives).await?;
+        let blob = self.services().store.open_blob(&entry).await.ok()?;
         Some(self.stored_response(request, entry, blob, outcome))
     }
 
@@ -294,51 +298,54 @@ impl Proxy {
         directives: RequestDirectives,
         epoch: u64,
     ) -> Option<ProxyResponse> {
-        let hot = self.handles().store.lookup_hot(&request.key.key_hash())?;
-        if self.handles().options.keyring(&request.key).is_some()
+        let hot = self.services().store.lookup_hot(&request.key.key_hash())?;
+        if self.services().options.keyring_for(&request.key).is_some()
             || !matches_digest(&hot.entry, expected)
-            || self.handles().decide(expected, Some(&hot.entry), directives) != CacheDecision::Serve
+            || self.services().cache_decision(expected, Some(&hot.entry), directives) != CacheDecision::Serve
         {
             return None;
         }
-        self.handles().store.touch(&hot.entry, self.handles().clock.now());
+        self.services().store.touch(&hot.entry, self.services().clock.now());
         let reply = self.stored_response(request, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
         // Skip the fast path for a URL whose content depends on the client's metadata.
-        if request.line.is_some() && !self.handles().options.generations.varies(&request.key) && !is_above(&request.key)
+        if request.line.is_some()
+            && !self.services().options.generations.has_conflicting_checksums(&request.key)
+            && !is_in_parent_dir(&request.key)
         {
-            self.remember(request, expected, &hot, &reply, epoch);
+            self.cache_fast_path_entry(request, expected, &hot, &reply, epoch);
         }
         Some(reply)
     }
 
     /// Returns the running download of the expected content, if any.
-    async fn growing(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Download>> {
+    async fn running_download(&self, url: &Url, expected: &ExpectedContent) -> Option<Arc<Download>> {
         let (key, url_key) = (expected.key(url), url.key_hash());
-        let download = self.handles().downloads.join_in_progress(&key).await;
+        let download = self.services().downloads.join_in_progress(&key).await;
         if download.is_some() || key == url_key {
             return download;
         }
         // A download under the URL's key may belong to another generation, so compare the digests.
-        let download = self.handles().downloads.join_in_progress(&url_key).await;
+        let download = self.services().downloads.join_in_progress(&url_key).await;
         download.filter(|download| download.plan().digest.as_ref() == expected.digest())
     }
 
     /// Looks up and opens the cached object. A cache error counts as a miss.
-    async fn cached(&self, request: &ClientRequest, expected: &ExpectedContent) -> Cached {
-        let entry = self.handles().find_and_link(&request.key, expected).await?;
+    async fn look_up_cached(&self, request: &ClientRequest, expected: &ExpectedContent) -> CacheLookup {
+        let entry = self.services().find_and_link(&request.key, expected).await?;
         if !self.snapshots.is_trusted(&request.key, &entry).await {
             return None;
         }
-        let blob = self.handles().store.open_blob(&entry).await.ok()?;
+        let blob = self.services().store.open_blob(&entry).await.ok()?;
         Some((entry, blob))
     }
 
-    /// Builds the response from the outcome of a fetch. `cached` is the version that was cached before the fetch.
+    /// Builds the response from the outcome of a fetch. `cached` is the version that was cached before the
+    /// fetch.
     async fn respond_with_outcome(
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
-        cached: Cached,
+        cached: CacheLookup,
         fetched: FetchOutcome,
         has_joined: bool,
     ) -> Result<ProxyResponse, Fault> {
@@ -346,9 +353,9 @@ impl Proxy {
             return self.pass_through_unshared(request, expected).await;
         }
         let had = cached.is_some();
-        let stored = async |request: &ClientRequest, cached: Cached, outcome| {
+        let stored = async |request: &ClientRequest, cached: CacheLookup, outcome| {
             // The fetch may have cached the content from a peer or with a new generation.
-            let found = if cached.is_some() { cached } else { self.cached(request, expected).await };
+            let found = if cached.is_some() { cached } else { self.look_up_cached(request, expected).await };
             match found {
                 Some((entry, blob)) => Ok(self.stored_response(request, entry, blob, outcome)),
                 // It has been evicted or purged since.
@@ -356,7 +363,7 @@ impl Proxy {
             }
         };
         match fetched {
-            FetchOutcome::Download(download) => {
+            FetchOutcome::Downloading(download) => {
                 let outcome = match (has_joined, had) {
                     (true, _) => Outcome::Collapsed,
                     (false, _) if download.peer().is_some() => Outcome::PeerHit,
@@ -366,23 +373,25 @@ impl Proxy {
                 Ok(self.partial_object_response(request, &download, outcome))
             }
             FetchOutcome::Revalidated => stored(request, cached, Outcome::RefreshUnmodified).await,
-            FetchOutcome::Older => stored(&request.without_bare_range(), cached, Outcome::RefreshUnmodified).await,
+            FetchOutcome::UpstreamOlder => {
+                stored(&request.without_bare_range(), cached, Outcome::RefreshUnmodified).await
+            }
             FetchOutcome::Replaced(_) => stored(request, None, Outcome::RefreshModified).await,
-            FetchOutcome::Completed => stored(request, None, Outcome::Collapsed).await,
+            FetchOutcome::AlreadyStored => stored(request, None, Outcome::Collapsed).await,
             FetchOutcome::Stale(fault) => {
                 tracing::debug!(url = %request.url, %fault, "served from the cache because upstream is not responding");
                 stored(&request.without_bare_range(), cached, Outcome::Stale).await
             }
-            FetchOutcome::Small(response) => Ok(self.small_response(request, &response)),
+            FetchOutcome::SmallResponse(response) => Ok(self.small_response(request, &response)),
             FetchOutcome::Unshared(response, _) => {
                 // The response can be used only if it has the whole content and this client did not request a range.
                 let response = response.lock().take().filter(|response| response.status != StatusCode::PARTIAL_CONTENT);
                 match response.filter(|_| !request.headers.contains_key(RANGE)) {
-                    Some(response) => Ok(self.unstored_reply(request, expected, *response)),
+                    Some(response) => Ok(self.unstored_response(request, expected, *response)),
                     None => self.pass_through_unshared(request, expected).await,
                 }
             }
-            FetchOutcome::NextRoot(_) => {
+            FetchOutcome::NewTopLevel(_) => {
                 Err(Fault::internal("top-level metadata cannot be fetched separately from the files that it lists"))
             }
             FetchOutcome::Failed(fault) => Err(fault),
@@ -397,17 +406,17 @@ impl Proxy {
         fetched: &FetchOutcome,
     ) -> bool {
         let peer_copy = match fetched {
-            FetchOutcome::Stale(_) | FetchOutcome::Older => None,
-            FetchOutcome::Download(download) if download.expected().is_some() => Some(download),
+            FetchOutcome::Stale(_) | FetchOutcome::UpstreamOlder => None,
+            FetchOutcome::Downloading(download) if download.expected_object().is_some() => Some(download),
             _ => return false,
         };
         let Some(expected) = self.snapshots.unenforced_digest(&request.key, wanted, request.client).await else {
             return false;
         };
-        let actual = match (peer_copy, self.handles().find(&request.key, wanted).await) {
+        let actual = match (peer_copy, self.services().find_stored(&request.key, wanted).await) {
             (Some(download), _) => download.plan().digest.clone(),
             (None, Some(entry)) => self
-                .handles()
+                .services()
                 .store
                 .with_digest(&entry, expected.algorithm())
                 .await
@@ -419,15 +428,15 @@ impl Proxy {
     }
 
     /// Records the top-level metadata that a client receives, because its next requests will refer to that version.
-    fn record_served_metadata(&self, request: &ClientRequest, status: StatusCode, root: ServedMetadata<'_>) {
+    fn record_served_metadata(&self, request: &ClientRequest, status: StatusCode, top_level: ServedMetadata<'_>) {
         if request.method == Method::GET && (status.is_success() || status == StatusCode::NOT_MODIFIED) {
-            self.snapshots.record_served(request.client, &request.key, root);
+            self.snapshots.record_served(request.client, &request.key, top_level);
         }
     }
 
-    pub(crate) fn error_response(&self, fault: &Fault, what: &Url) -> ProxyResponse {
-        self.handles().telemetry.failed(self.handles().clock.now(), what.as_str(), fault);
-        ProxyResponse::fault(fault, what.as_str(), &self.handles().options.name)
+    pub(crate) fn error_response(&self, fault: &Fault, subject: &Url) -> ProxyResponse {
+        self.services().telemetry.count_and_record_failure(self.services().clock.now(), subject.as_str(), fault);
+        ProxyResponse::fault(fault, subject.as_str(), &self.services().options.name)
     }
 
     /// Checks the request headers for a forwarding loop.
@@ -435,7 +444,7 @@ impl Proxy {
     /// # Errors
     /// Returns `ForwardingLoop` if the request is in a loop.
     pub fn check_hops(&self, headers: &HeaderMap) -> Result<(), Fault> {
-        self.handles().hops.check(headers, |name| self.handles().site.has_peer_named(name))
+        self.services().hops.check_for_loop(headers, |name| self.services().site.has_peer_named(name))
     }
 }
 

@@ -25,13 +25,13 @@ impl Proxy {
         let classification = classify(key);
         let mut expected = classification.expected_content();
         let is_shared = !expected.class.is_repository_content()
-            && self.handles().options.freshness.other == config::OtherContent::Rfc9111;
+            && self.services().options.freshness.other == config::OtherContent::Rfc9111;
         let (entry, reuse) = match is_shared {
-            true => self.reuse(key).await,
+            true => self.decide_reuse(key).await,
             false => {
                 expected = self.snapshots.expected_content(key, &classification, None).await;
-                let entry = self.handles().find(key, &expected).await;
-                let reuse = self.handles().decide(&expected, entry.as_ref(), RequestDirectives::default());
+                let entry = self.services().find_stored(key, &expected).await;
+                let reuse = self.services().cache_decision(&expected, entry.as_ref(), RequestDirectives::default());
                 (entry, reuse)
             }
         };
@@ -48,21 +48,21 @@ impl Proxy {
 
     /// Returns whether `key` could be served without upstream: from the cache, a running download or a peer. Peers are
     /// looked up in the catalogue without being contacted, which is wrong about once in a few thousand lookups.
-    pub async fn has(&self, key: &Url) -> bool {
+    pub async fn has_object(&self, key: &Url) -> bool {
         let classified = classify(key);
         if !classified.class.is_repository_content() {
-            return matches!(self.reuse(key).await.1, CacheDecision::Serve | CacheDecision::ServeAndValidate);
+            return matches!(self.decide_reuse(key).await.1, CacheDecision::Serve | CacheDecision::ServeAndValidate);
         }
         let expected = self.snapshots.expected_content(key, &classified, None).await;
-        if let Some(entry) = self.handles().find(key, &expected).await
+        if let Some(entry) = self.services().find_stored(key, &expected).await
             && self.snapshots.is_trusted(key, &entry).await
         {
             return true;
         }
         let keys = [expected.key(key), key.key_hash()];
-        let may_come_from_peers = self.handles().options.keyring(key).is_none();
-        keys.iter().any(|key| self.handles().downloads.has(key))
-            || may_come_from_peers && keys.iter().any(|key| !self.handles().site.plan(key).sources.is_empty())
+        let may_come_from_peers = self.services().options.keyring_for(key).is_none();
+        keys.iter().any(|key| self.services().downloads.is_downloading(key))
+            || may_come_from_peers && keys.iter().any(|key| !self.services().site.plan_fetch(key).sources.is_empty())
     }
 
     /// Purges a URL on all nodes that are up. With `below`, purges all URLs that start with it.
@@ -70,14 +70,14 @@ impl Proxy {
     /// # Errors
     /// Fails if the URL is invalid or too long, or if the cache cannot be updated.
     pub async fn purge(&self, url: &str, below: bool) -> Result<PurgeSummary, Fault> {
-        let what = if below {
-            purge_prefixes(&self.handles().options.repos, url)?
+        let target = if below {
+            purge_prefixes(&self.services().options.repos, url)?
         } else {
             self.keys_of(&Url::parse(url).map_err(|e| Fault::bad_request(e.to_string()))?).await?
         };
-        let here = self.fetcher.purge_locally(&what, Duration::ZERO, message::PurgeCause::Purged).await?;
-        let others = self.handles().site.purge(what, message::PurgeCause::Purged).await;
-        let unanswered = others.silent.iter().map(|node| self.handles().site.name_of(*node)).collect();
+        let here = self.fetcher.purge_locally(&target, Duration::ZERO, message::PurgeCause::Purged).await?;
+        let others = self.services().site.purge(target, message::PurgeCause::Purged).await;
+        let unanswered = others.silent.iter().map(|node| self.services().site.name_of(*node)).collect();
         let nodes = u64::from(here > 0) + u64::from(others.nodes);
         Ok(PurgeSummary { forgotten: here + others.objects, here, nodes, unanswered })
     }
@@ -85,16 +85,16 @@ impl Proxy {
     /// Returns the keys of a URL, of the entries derived from it, and of its content as far as the cache or the
     /// repository's metadata identifies that.
     pub(super) async fn keys_of(&self, url: &Url) -> Result<PurgeTarget, Fault> {
-        let derived = DerivedEntry::all_for(url).iter().filter_map(|entry| entry.name(url).ok());
+        let derived = DerivedEntry::all_for(url).iter().filter_map(|entry| entry.url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
-        let url = self.handles().options.repos.resolve(url).key;
+        let url = self.services().options.repos.resolve(url).key;
         let promised = self.snapshots.expected_content(&url, &classify(&url), None).await;
         keys.extend([url.key_hash(), promised.key(&url)]);
         keys.extend(self.snapshots.current_signature_key(&url));
-        if let Some(entry) = self.handles().store.lookup(url.key_hash()).await? {
+        if let Some(entry) = self.services().store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_key));
         }
-        Ok(PurgeTarget::Keys(BoundedVec::of(keys.into_iter().map(|key| Key(key.0)))))
+        Ok(PurgeTarget::Keys(BoundedVec::truncated(keys.into_iter().map(|key| Key(key.0)))))
     }
 }
 
@@ -107,9 +107,9 @@ fn purge_prefixes(repos: &KnownRepositories, url: &str) -> Result<PurgeTarget, F
     let is_configured = classification.sources[0] != classification.key;
     // A bare host name keeps its trailing slash, so that it does not match longer host names.
     let prefix = if is_configured || dir.path() == "/" { classification.key.to_string() } else { url.to_owned() };
-    let what = PurgeTarget::Below(BoundedBytes::of(prefix.as_bytes()));
-    if prefix.len() > PREFIX_MAX || !what.is_valid() {
+    let target = PurgeTarget::Below(BoundedBytes::truncated(prefix.as_bytes()));
+    if prefix.len() > PREFIX_MAX || !target.is_valid() {
         return Err(bad("specify a host and a directory, such as http://example.org/fedora, in at most 2048 bytes"));
     }
-    Ok(what)
+    Ok(target)
 }

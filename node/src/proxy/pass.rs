@@ -9,7 +9,7 @@ use http::header::{ALLOW, CONTENT_ENCODING, HeaderName, MAX_FORWARDS, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::response::{CACHE_STATUS, set_length};
-use super::{ClientRequest, Content, Proxy, ProxyResponse, Segments};
+use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, Segments};
 use crate::family::ExpectedContent;
 use crate::fault::Fault;
 use crate::fetch::SmallResponse;
@@ -39,11 +39,11 @@ impl Proxy {
         {
             headers.insert(MAX_FORWARDS, left.saturating_sub(1).into());
         }
-        self.handles().hops.add_to(&mut headers);
+        self.services().hops.add_to(&mut headers);
         let timeout = Timeouts { head: PASS_THROUGH_TIMEOUT, stall: PASS_THROUGH_TIMEOUT, ..Timeouts::LIKE_CLIENTS };
         let request =
             Request { method: client_request.method, url: client_request.url, headers, body, timeouts: timeout };
-        Ok(self.pass_through_response(self.handles().upstreams.send(request).await?))
+        Ok(self.pass_through_response(self.services().upstreams.send(request).await?))
     }
 
     /// Sends an unshared upstream request for this client. It is used for unshareable content and for a HEAD request
@@ -56,22 +56,22 @@ impl Proxy {
         async move {
             let is_condition = |name: &HeaderName| name.as_str().starts_with("if-") || *name == RANGE;
             let conditions = request.headers.iter().filter(|(name, _)| is_condition(name));
-            let mut fetch = request.to_fetch(wanted);
+            let mut fetch = request.to_fetch_request(wanted);
             fetch.headers.extend(conditions.map(|(name, value)| (name.clone(), value.clone())));
-            Ok(self.unstored_reply(request, wanted, self.fetcher.fetch_unshared(&fetch, &request.method).await?))
+            Ok(self.unstored_response(request, wanted, self.fetcher.fetch_unshared(&fetch, &request.method).await?))
         }
         .boxed()
     }
 
     /// Passes repository content on without storing it. Content with an expected digest is still verified, and resumed
     /// after a failure. Anything else is forwarded as upstream sent it.
-    pub(super) fn unstored_reply(
+    pub(super) fn unstored_response(
         &self,
         request: &ClientRequest,
         wanted: &ExpectedContent,
         response: UpstreamResponse,
     ) -> ProxyResponse {
-        self.record_served_metadata(request, response.status, ServedMetadata::Passed);
+        self.record_served_metadata(request, response.status, ServedMetadata::PassedThrough);
         let is_content = request.method == Method::GET
             && response.status == StatusCode::OK
             && !response.headers.contains_key(CONTENT_ENCODING)
@@ -80,33 +80,50 @@ impl Proxy {
             return self.pass_through_response(response);
         }
         let (headers, from, length) = (response.headers.clone(), response.via.to_string(), response.body.length());
-        let reader = Box::new(self.fetcher.relay(&request.to_fetch(wanted), response));
-        self.forwarded(StatusCode::OK, headers, from, Content::Growing(reader, Segments::whole(length)))
-    }
-
-    pub(crate) fn pass_through_response(&self, response: UpstreamResponse) -> ProxyResponse {
-        self.forwarded(
-            response.status,
-            response.headers,
-            response.via.to_string(),
-            Content::Passed(Box::new(response.body)),
+        let reader = Box::new(self.fetcher.relay_response(&request.to_fetch_request(wanted), response));
+        self.forwarded_response(
+            StatusCode::OK,
+            headers,
+            from,
+            ResponseContent::Partial(reader, Segments::whole(length)),
         )
     }
 
-    fn forwarded(&self, status: StatusCode, mut headers: HeaderMap, from: String, content: Content) -> ProxyResponse {
-        append_via(&mut headers, &self.handles().hops.via);
-        headers.append(CACHE_STATUS, self.handles().hops.cache_status(Outcome::Pass));
+    pub(crate) fn pass_through_response(&self, response: UpstreamResponse) -> ProxyResponse {
+        self.forwarded_response(
+            response.status,
+            response.headers,
+            response.via.to_string(),
+            ResponseContent::PassedThrough(Box::new(response.body)),
+        )
+    }
+
+    fn forwarded_response(
+        &self,
+        status: StatusCode,
+        mut headers: HeaderMap,
+        from: String,
+        content: ResponseContent,
+    ) -> ProxyResponse {
+        append_via(&mut headers, &self.services().hops.via);
+        headers.append(CACHE_STATUS, self.services().hops.cache_status(Outcome::Pass));
         ProxyResponse { status, headers, content, outcome: Outcome::Pass, from: Some(from) }
     }
 
     pub(crate) fn small_response(&self, request: &ClientRequest, response: &SmallResponse) -> ProxyResponse {
         let mut headers: HeaderMap = response.headers.clone();
-        append_via(&mut headers, &self.handles().hops.via);
-        headers.append(CACHE_STATUS, self.handles().hops.cache_status(Outcome::Miss));
+        append_via(&mut headers, &self.services().hops.via);
+        headers.append(CACHE_STATUS, self.services().hops.cache_status(Outcome::Miss));
         set_length(&mut headers, Some(response.body.len() as u64));
         let body = if request.method == Method::HEAD { Bytes::new() } else { response.body.clone() };
         let from = Some(response.via.clone());
-        ProxyResponse { status: response.status, headers, content: Content::Text(body), outcome: Outcome::Miss, from }
+        ProxyResponse {
+            status: response.status,
+            headers,
+            content: ResponseContent::Text(body),
+            outcome: Outcome::Miss,
+            from,
+        }
     }
 }
 

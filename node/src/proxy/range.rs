@@ -11,7 +11,7 @@ const RANGES_MAX: usize = 256;
 
 /// The ranges that a `Range` header selects from content of a known length.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ranges {
+pub enum RequestedRanges {
     /// Send the whole content, because the header is absent or must be ignored.
     Whole,
     One(Range<u64>),
@@ -21,32 +21,32 @@ pub enum Ranges {
 }
 
 /// Parses a `Range` header for content of `length` bytes.
-pub fn parse(header: &str, length: u64) -> Ranges {
-    let Some(set) = header.trim().strip_prefix("bytes=") else { return Ranges::Whole };
+pub fn parse_range_header(header: &str, length: u64) -> RequestedRanges {
+    let Some(set) = header.trim().strip_prefix("bytes=") else { return RequestedRanges::Whole };
     let mut ranges = Vec::new();
     for spec in set.split(',').map(str::trim).filter(|spec| !spec.is_empty()) {
         if ranges.len() == RANGES_MAX {
-            return Ranges::Whole;
+            return RequestedRanges::Whole;
         }
         match spec_range(spec, length) {
             Some(range) => ranges.push(range),
-            None => return Ranges::Whole,
+            None => return RequestedRanges::Whole,
         }
     }
     if ranges.is_empty() {
-        return Ranges::Whole;
+        return RequestedRanges::Whole;
     }
     ranges.retain(|range| !range.is_empty());
     // Ignore overlapping ranges, which could be used for an amplification attack (RFC 9110, section 17.15).
     let mut sorted = ranges.clone();
     sorted.sort_by_key(|range| range.start);
     if sorted.windows(2).any(|pair| pair[1].start < pair[0].end) {
-        return Ranges::Whole;
+        return RequestedRanges::Whole;
     }
     match <[_; 1]>::try_from(ranges) {
-        Ok([one]) => Ranges::One(one),
-        Err(none) if none.is_empty() => Ranges::Unsatisfiable,
-        Err(several) => Ranges::Several(several),
+        Ok([one]) => RequestedRanges::One(one),
+        Err(none) if none.is_empty() => RequestedRanges::Unsatisfiable,
+        Err(several) => RequestedRanges::Several(several),
     }
 }
 
@@ -71,7 +71,7 @@ fn spec_range(spec: &str, length: u64) -> Option<Range<u64>> {
 ///
 /// Returns `None` if the body would be longer than the whole content, which should then be sent instead (RFC 9110,
 /// sections 14.2 and 17.15).
-pub fn multipart(
+pub fn multipart_body(
     ranges: &[Range<u64>],
     total: u64,
     content_type: Option<&str>,
@@ -123,7 +123,7 @@ impl Segments {
     }
 
     /// Removes and returns the next segment if it is literal text.
-    pub fn text(&mut self) -> Option<Bytes> {
+    pub fn take_text(&mut self) -> Option<Bytes> {
         if !self.current.is_empty() {
             return None;
         }
@@ -137,7 +137,7 @@ impl Segments {
     }
 
     /// Returns up to `most` bytes of the next range, or `None` if text comes next or the body is complete.
-    pub fn data(&mut self, most: u64) -> Option<Range<u64>> {
+    pub fn next_data_range(&mut self, most: u64) -> Option<Range<u64>> {
         while self.current.is_empty() {
             match self.rest.pop_front()? {
                 Segment::Data(range) => self.current = range,
@@ -178,43 +178,45 @@ mod tests {
     #[test]
     fn range_header_selects_valid_ranges_and_ignores_malformed_ones() {
         for (header, wanted) in [
-            ("bytes=0-0", Ranges::One(0..1)),
-            ("bytes=5-", Ranges::One(5..100)),
-            ("bytes=-1", Ranges::One(99..100)),
-            ("bytes=-1000", Ranges::One(0..100)),
-            ("bytes=0-18446744073709551616", Ranges::One(0..100)),
-            ("bytes=-9223372036854775809", Ranges::One(0..100)),
-            ("bytes=0-9, 20-29", Ranges::Several(vec![0..10, 20..30])),
-            ("bytes=20-29,0-9", Ranges::Several(vec![20..30, 0..10])),
-            ("bytes=0-9,200-", Ranges::One(0..10)),
-            ("bytes=100-", Ranges::Unsatisfiable),
-            ("bytes=-0", Ranges::Unsatisfiable),
-            ("bytes=5-2", Ranges::Whole),
-            ("bytes=a-b", Ranges::Whole),
-            ("bytes=", Ranges::Whole),
-            ("bytes=1", Ranges::Whole),
-            ("bytes=+1-2", Ranges::Whole),
-            ("lines=0-1", Ranges::Whole),
-            ("bytes=0-,0-", Ranges::Whole),
-            ("bytes=0-5,3-9", Ranges::Whole),
+            ("bytes=0-0", RequestedRanges::One(0..1)),
+            ("bytes=5-", RequestedRanges::One(5..100)),
+            ("bytes=-1", RequestedRanges::One(99..100)),
+            ("bytes=-1000", RequestedRanges::One(0..100)),
+            ("bytes=0-18446744073709551616", RequestedRanges::One(0..100)),
+            ("bytes=-9223372036854775809", RequestedRanges::One(0..100)),
+            ("bytes=0-9, 20-29", RequestedRanges::Several(vec![0..10, 20..30])),
+            ("bytes=20-29,0-9", RequestedRanges::Several(vec![20..30, 0..10])),
+            ("bytes=0-9,200-", RequestedRanges::One(0..10)),
+            ("bytes=100-", RequestedRanges::Unsatisfiable),
+            ("bytes=-0", RequestedRanges::Unsatisfiable),
+            ("bytes=5-2", RequestedRanges::Whole),
+            ("bytes=a-b", RequestedRanges::Whole),
+            ("bytes=", RequestedRanges::Whole),
+            ("bytes=1", RequestedRanges::Whole),
+            ("bytes=+1-2", RequestedRanges::Whole),
+            ("lines=0-1", RequestedRanges::Whole),
+            ("bytes=0-,0-", RequestedRanges::Whole),
+            ("bytes=0-5,3-9", RequestedRanges::Whole),
         ] {
-            assert_eq!(parse(header, 100), wanted, "{header}");
+            assert_eq!(parse_range_header(header, 100), wanted, "{header}");
         }
         let many =
             |n: u64| format!("bytes={}", (0..n).map(|i| format!("{}-{}", 2 * i, 2 * i)).collect::<Vec<_>>().join(","));
-        assert!(matches!(parse(&many(256), 1000), Ranges::Several(ranges) if ranges.len() == 256));
-        assert_eq!(parse(&many(257), 1000), Ranges::Whole);
+        assert!(
+            matches!(parse_range_header(&many(256), 1000), RequestedRanges::Several(ranges) if ranges.len() == 256)
+        );
+        assert_eq!(parse_range_header(&many(257), 1000), RequestedRanges::Whole);
     }
 
     #[test]
     fn multipart_body_has_exact_format_and_length() {
         let content: Vec<u8> = (0..1000).map(|i| b'0' + (i % 10) as u8).collect();
-        let (kind, mut parts) = multipart(&[0..2, 5..6], 1000, Some("x/y"), b"seed").unwrap();
+        let (kind, mut parts) = multipart_body(&[0..2, 5..6], 1000, Some("x/y"), b"seed").unwrap();
         let (length, boundary) = (parts.remaining(), kind.split('=').nth(1).unwrap().to_owned());
         assert!(boundary.bytes().all(|b| b.is_ascii_alphanumeric()));
         let mut body = Vec::new();
         loop {
-            match (parts.text(), parts.data(100)) {
+            match (parts.take_text(), parts.next_data_range(100)) {
                 (Some(text), data) => {
                     body.extend_from_slice(&text);
                     assert!(data.is_none() || !data.unwrap().is_empty());
@@ -237,11 +239,11 @@ mod tests {
     #[test]
     fn multipart_body_longer_than_content_is_rejected() {
         let tiny: Vec<_> = (0..256).map(|i| 2 * i..2 * i + 1).collect();
-        let length = multipart(&tiny, 1 << 30, None, b"seed").unwrap().1.remaining().unwrap();
+        let length = multipart_body(&tiny, 1 << 30, None, b"seed").unwrap().1.remaining().unwrap();
         assert!(length < 256 * 128, "{length}");
-        assert!(multipart(&tiny, length, None, b"seed").is_some());
-        assert!(multipart(&tiny, 10_000, None, b"seed").is_none());
-        assert!(multipart(&[0..50, 51..100], 100, None, b"seed").is_none());
+        assert!(multipart_body(&tiny, length, None, b"seed").is_some());
+        assert!(multipart_body(&tiny, 10_000, None, b"seed").is_none());
+        assert!(multipart_body(&[0..50, 51..100], 100, None, b"seed").is_none());
     }
 
     #[test]
@@ -250,37 +252,40 @@ mod tests {
         let mut s =
             Segments::multipart([text("a"), Segment::Data(5..12), text("bc"), Segment::Data(20..21), text("d")]);
         assert_eq!(s.remaining(), Some(12));
-        assert_eq!(s.data(4), None);
-        assert_eq!(s.text().unwrap(), "a");
-        assert_eq!(s.text(), None);
-        assert_eq!(s.data(4), Some(5..9));
+        assert_eq!(s.next_data_range(4), None);
+        assert_eq!(s.take_text().unwrap(), "a");
+        assert_eq!(s.take_text(), None);
+        assert_eq!(s.next_data_range(4), Some(5..9));
         s.advance(3);
-        assert_eq!(s.data(4), Some(8..12));
+        assert_eq!(s.next_data_range(4), Some(8..12));
         s.advance(4);
-        assert_eq!(s.data(4), None);
-        assert_eq!(s.text().unwrap(), "bc");
-        assert_eq!(s.data(4), Some(20..21));
+        assert_eq!(s.next_data_range(4), None);
+        assert_eq!(s.take_text().unwrap(), "bc");
+        assert_eq!(s.next_data_range(4), Some(20..21));
         s.advance(1);
         assert_eq!(s.remaining(), Some(1));
-        assert_eq!((s.text().unwrap(), s.text(), s.data(1)), (Bytes::from_static(b"d"), None, None));
+        assert_eq!(
+            (s.take_text().unwrap(), s.take_text(), s.next_data_range(1)),
+            (Bytes::from_static(b"d"), None, None)
+        );
     }
 
     #[test]
     fn an_unknown_length_is_open_ended() {
         let mut s = Segments::whole(None);
-        assert_eq!((s.data(10), s.remaining(), s.open_ended()), (Some(0..10), None, true));
+        assert_eq!((s.next_data_range(10), s.remaining(), s.open_ended()), (Some(0..10), None, true));
         s.advance(10);
-        assert_eq!(s.data(10), Some(10..20));
-        assert_eq!(Segments::whole(Some(0)).data(1), None);
+        assert_eq!(s.next_data_range(10), Some(10..20));
+        assert_eq!(Segments::whole(Some(0)).next_data_range(1), None);
         assert_eq!(Segments::default().remaining(), Some(0));
     }
 
     proptest! {
         #[test]
         fn parsed_ranges_never_exceed_the_content(header in "bytes=[0-9,-]{0,30}", length in 0u64..1000) {
-            let ranges = match parse(&header, length) {
-                Ranges::One(range) => vec![range],
-                Ranges::Several(ranges) => ranges,
+            let ranges = match parse_range_header(&header, length) {
+                RequestedRanges::One(range) => vec![range],
+                RequestedRanges::Several(ranges) => ranges,
                 _ => vec![],
             };
             prop_assert!(ranges.iter().all(|r| r.start < r.end && r.end <= length));

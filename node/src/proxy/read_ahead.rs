@@ -1,8 +1,8 @@
 //! Limits for read-ahead, which handles the requests in a client's pipeline before their turn (`server/pipeline.rs`).
 //!
 //! Read-ahead hides round trips. It gains nothing on a link that is already full, where it would only slow down the
-//! response that the client is waiting for. Each connection therefore has a `Window` that adapts to the link, and all
-//! connections share a fixed number of `Slots`.
+//! response that the client is waiting for. Each connection therefore has a `ReadAheadWindow` that adapts to the link,
+//! and all connections share a fixed number of `ReadAheadSlots`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -12,12 +12,12 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Content, ProxyResponse};
+use super::{ProxyResponse, ResponseContent};
 use crate::fetch::Download;
 
 /// The number of files that the node reads ahead at the same time. It is lower than the limit on package connections to
 /// one host, so that read-ahead leaves connections for requests that clients are waiting for.
-const SLOTS: usize = 18;
+const SLOTS_MAX: usize = 18;
 
 /// The size of a new window. With the current request, this matches the ten requests that apt has in flight by itself.
 const WINDOW_INITIAL: usize = 9;
@@ -30,7 +30,7 @@ const SLOW_BODY: Duration = Duration::from_secs(2);
 
 /// What one request that was read ahead has shown about the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Feedback {
+pub enum WindowFeedback {
     /// Nothing was downloaded.
     None,
     /// The body arrived in this time, measured from the response headers.
@@ -41,29 +41,29 @@ pub enum Feedback {
 
 /// The number of requests that one connection may read ahead at the same time.
 #[derive(Debug)]
-pub struct Window {
+pub struct ReadAheadWindow {
     size: usize,
     /// The window never grows back to a size at which a server has refused a request.
     ceiling: usize,
 }
 
-impl Default for Window {
+impl Default for ReadAheadWindow {
     fn default() -> Self {
-        Self { size: WINDOW_INITIAL, ceiling: SLOTS }
+        Self { size: WINDOW_INITIAL, ceiling: SLOTS_MAX }
     }
 }
 
-impl Window {
+impl ReadAheadWindow {
     pub fn size(&self) -> usize {
         self.size
     }
 
-    pub fn adjust(&mut self, feedback: Feedback) {
+    pub fn adjust(&mut self, feedback: WindowFeedback) {
         let size = match feedback {
-            Feedback::None => self.size,
-            Feedback::Downloaded(time) if time <= SLOW_BODY => self.size + WINDOW_INITIAL,
-            Feedback::Downloaded(_) => (self.size / 2).max(WINDOW_ON_FULL_LINK),
-            Feedback::Refused => {
+            WindowFeedback::None => self.size,
+            WindowFeedback::Downloaded(time) if time <= SLOW_BODY => self.size + WINDOW_INITIAL,
+            WindowFeedback::Downloaded(_) => (self.size / 2).max(WINDOW_ON_FULL_LINK),
+            WindowFeedback::Refused => {
                 self.ceiling = self.size / 2;
                 self.ceiling
             }
@@ -73,24 +73,24 @@ impl Window {
 }
 
 /// The node-wide limit on read-ahead. Slots are granted in the order of the requests for them.
-pub struct Slots {
+pub struct ReadAheadSlots {
     free: Arc<Semaphore>,
     /// The slots in use, by request target. Clients that queue the same file share its download, and so its slot.
     taken: Mutex<HashMap<String, Weak<OwnedSemaphorePermit>>>,
 }
 
 /// The permission to read one file ahead. Dropping the last clone frees the slot.
-pub type Slot = Arc<OwnedSemaphorePermit>;
+pub type ReadAheadSlot = Arc<OwnedSemaphorePermit>;
 
-impl Default for Slots {
+impl Default for ReadAheadSlots {
     fn default() -> Self {
-        Self { free: Arc::new(Semaphore::new(SLOTS)), taken: Mutex::default() }
+        Self { free: Arc::new(Semaphore::new(SLOTS_MAX)), taken: Mutex::default() }
     }
 }
 
-impl Slots {
+impl ReadAheadSlots {
     /// Waits for a slot for `target`. The result is never `None`, because the semaphore is never closed.
-    pub async fn acquire(&self, target: String) -> Option<Slot> {
+    pub async fn acquire(&self, target: String) -> Option<ReadAheadSlot> {
         let shared = self.taken.lock().get(&target).and_then(Weak::upgrade);
         if shared.is_some() {
             return shared;
@@ -113,7 +113,7 @@ impl ProxyResponse {
     /// Returns the download from which the body is read, if there is one.
     pub fn download(&self) -> Option<Arc<Download>> {
         match &self.content {
-            Content::Growing(reader, _) => Some(reader.download.clone()),
+            ResponseContent::Partial(reader, _) => Some(reader.download.clone()),
             _ => None,
         }
     }
@@ -121,8 +121,8 @@ impl ProxyResponse {
     /// Returns whether the body is not cached, so that its source stalls until the client reads it.
     pub fn stalls_its_source(&self) -> bool {
         match &self.content {
-            Content::Growing(reader, _) => reader.download.was_refused_by_store(),
-            content => matches!(content, Content::Passed(_)),
+            ResponseContent::Partial(reader, _) => reader.download.was_refused_by_store(),
+            content => matches!(content, ResponseContent::PassedThrough(_)),
         }
     }
 }
@@ -132,11 +132,11 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
 
-    const QUICK: Feedback = Feedback::Downloaded(SLOW_BODY);
-    const SLOW: Feedback = Feedback::Downloaded(Duration::from_secs(3));
+    const FAST_DOWNLOAD: WindowFeedback = WindowFeedback::Downloaded(SLOW_BODY);
+    const SLOW_DOWNLOAD: WindowFeedback = WindowFeedback::Downloaded(Duration::from_secs(3));
 
-    fn size_after(feedback: &[(Feedback, usize)]) -> usize {
-        let mut window = Window::default();
+    fn size_after(feedback: &[(WindowFeedback, usize)]) -> usize {
+        let mut window = ReadAheadWindow::default();
         for (feedback, times) in feedback {
             (0..*times).for_each(|_| window.adjust(*feedback));
         }
@@ -145,27 +145,30 @@ mod tests {
 
     #[test]
     fn window_grows_only_with_quick_downloads() {
-        assert_eq!(size_after(&[(Feedback::None, 100)]), WINDOW_INITIAL);
-        assert_eq!(size_after(&[(QUICK, 100)]), SLOTS);
+        assert_eq!(size_after(&[(WindowFeedback::None, 100)]), WINDOW_INITIAL);
+        assert_eq!(size_after(&[(FAST_DOWNLOAD, 100)]), SLOTS_MAX);
     }
 
     #[test]
     fn window_shrinks_on_a_full_link_and_recovers() {
-        assert_eq!(size_after(&[(QUICK, 100), (SLOW, 4)]), WINDOW_ON_FULL_LINK);
-        assert_eq!(size_after(&[(SLOW, 100), (QUICK, 100)]), SLOTS);
+        assert_eq!(size_after(&[(FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 4)]), WINDOW_ON_FULL_LINK);
+        assert_eq!(size_after(&[(SLOW_DOWNLOAD, 100), (FAST_DOWNLOAD, 100)]), SLOTS_MAX);
     }
 
     #[test]
     fn window_stays_small_after_refusals() {
-        assert_eq!(size_after(&[(QUICK, 100), (Feedback::Refused, 1), (QUICK, 100)]), SLOTS / 2);
-        assert_eq!(size_after(&[(Feedback::Refused, 4), (QUICK, 100), (SLOW, 1)]), 0);
+        assert_eq!(
+            size_after(&[(FAST_DOWNLOAD, 100), (WindowFeedback::Refused, 1), (FAST_DOWNLOAD, 100)]),
+            SLOTS_MAX / 2
+        );
+        assert_eq!(size_after(&[(WindowFeedback::Refused, 4), (FAST_DOWNLOAD, 100), (SLOW_DOWNLOAD, 1)]), 0);
     }
 
     #[tokio::test]
     async fn same_file_shares_a_slot_and_others_wait_in_order() {
-        let slots = Slots::default();
+        let slots = ReadAheadSlots::default();
         let acquire = |name: usize| slots.acquire(name.to_string()).boxed();
-        let mut taken: Vec<_> = (0..SLOTS).map(|name| acquire(name).now_or_never().unwrap()).collect();
+        let mut taken: Vec<_> = (0..SLOTS_MAX).map(|name| acquire(name).now_or_never().unwrap()).collect();
         assert!(acquire(0).now_or_never().is_some());
         let (mut first, mut second) = (acquire(100), acquire(101));
         assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());

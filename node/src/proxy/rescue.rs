@@ -7,10 +7,10 @@ use http::{Method, StatusCode};
 use super::Proxy;
 use crate::family::classify;
 use crate::fault::{Cause, Fault};
-use crate::fetch::{Caching, FetchOutcome, FetchRequest, OtherContent, Reader, node_request_headers};
+use crate::fetch::{CachingPolicy, DownloadReader, FetchOutcome, FetchRequest, OtherContent, node_request_headers};
 use crate::repository::ResolvedUrl;
 use crate::rules::Version;
-use crate::rules::version::Comparison;
+use crate::rules::version::VersionOrder;
 use crate::store::Entry;
 
 impl Proxy {
@@ -18,51 +18,55 @@ impl Proxy {
     ///
     /// # Errors
     /// Fails if the content cannot be downloaded again or has changed upstream.
-    pub async fn rescue(&self, entry: &Arc<Entry>) -> Result<Reader, Fault> {
-        self.handles()
+    pub async fn refetch_damaged(&self, entry: &Arc<Entry>) -> Result<DownloadReader, Fault> {
+        self.services()
             .store
             .drop_damaged(entry, &Fault::new(Cause::Corrupt { object: entry.object.to_string().into() }));
-        let reader = match self.handles().downloads.join(&entry.key) {
+        let reader = match self.services().downloads.join(&entry.key) {
             Some(download) => download.reader(),
             None => self.fetch_again(entry).await?,
         };
         let download = &reader.download;
-        let theirs = Version { total: download.total(), ..download.version() };
-        let is_same = entry.version().compare(theirs, true) == Comparison::Same && theirs.total == Some(entry.size);
+        let theirs = Version { total: download.total_len(), ..download.version() };
+        let is_same = entry.version().compare(theirs, true) == VersionOrder::Same && theirs.total == Some(entry.size);
         let changed = || Fault::new(Cause::Changed { host: entry.url.host().into() });
         if is_same { Ok(reader) } else { Err(changed()) }
     }
 
-    async fn fetch_again(&self, entry: &Entry) -> Result<Reader, Fault> {
+    async fn fetch_again(&self, entry: &Entry) -> Result<DownloadReader, Fault> {
         let unavailable = || Fault::internal("the cached file is damaged and cannot be downloaded again");
         let mut classification = classify(&entry.url);
         classification.digest = classification.digest.or_else(|| entry.digest.clone());
-        let sources = self.handles().options.repos.resolve(&entry.url).sources;
+        let sources = self.services().options.repos.resolve(&entry.url).sources;
         let mut fetch =
             FetchRequest::new(ResolvedUrl { key: entry.url.clone(), sources }, classification.expected_content());
         (fetch.key, fetch.is_for_client) = (entry.key, true);
         let (fetched, _) = if classification.class.is_repository_content() {
-            fetch.caching = Caching::Repository { checked_at: None, damaged: Some(entry.object) };
+            fetch.caching = CachingPolicy::Repository { checked_at: None, damaged: Some(entry.object) };
             self.snapshots.fetch(fetch.clone()).await
         } else if entry.key == entry.url.key_hash() {
-            (fetch.caching, fetch.headers) = (Caching::Rfc9111(OtherContent::default()), node_request_headers());
+            (fetch.caching, fetch.headers) = (CachingPolicy::Rfc9111(OtherContent::default()), node_request_headers());
             self.fetcher.fetch(fetch.clone()).await
         } else {
             // The request headers that selected this variant are no longer known.
             return Err(unavailable());
         };
         let response = match fetched {
-            FetchOutcome::Download(download) => return Ok(download.reader()),
+            FetchOutcome::Downloading(download) => return Ok(download.reader()),
             FetchOutcome::Failed(fault) => return Err(fault),
             FetchOutcome::Unshared(response, StatusCode::OK) => response.lock().take(),
             // Another request has stored the content again in the meantime.
-            FetchOutcome::Completed => None,
+            FetchOutcome::AlreadyStored => None,
             _ => return Err(unavailable()),
         };
         let response = match response {
             Some(response) => *response,
             None => self.fetcher.fetch_unshared(&fetch, &Method::GET).await?,
         };
-        if response.status == StatusCode::OK { Ok(self.fetcher.relay(&fetch, response)) } else { Err(unavailable()) }
+        if response.status == StatusCode::OK {
+            Ok(self.fetcher.relay_response(&fetch, response))
+        } else {
+            Err(unavailable())
+        }
     }
 }

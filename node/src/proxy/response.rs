@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use super::{ClientRequest, Segments};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
-use crate::fetch::Reader;
+use crate::fetch::DownloadReader;
 use crate::os::clock::HttpDate;
 use crate::rules::hops::append_via;
 use crate::rules::version::has_several_etags;
@@ -35,19 +35,19 @@ const DETAILS_MAX: usize = 300;
 pub struct ProxyResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
-    pub content: Content,
+    pub content: ResponseContent,
     pub outcome: Outcome,
     /// The source of the bytes in access log notation (`HIER_DIRECT/192.0.2.1`), or `None` if it is this node.
     pub from: Option<String>,
 }
 
 /// The body of a response.
-pub enum Content {
+pub enum ResponseContent {
     Empty,
     Text(Bytes),
     Stored(StoredContent, Segments),
-    Growing(Box<Reader>, Segments),
-    Passed(Box<UpstreamBody>),
+    Partial(Box<DownloadReader>, Segments),
+    PassedThrough(Box<UpstreamBody>),
     /// A stream of text that the node itself generates.
     Live(BoxStream<'static, Bytes>),
 }
@@ -63,7 +63,7 @@ impl ProxyResponse {
     pub fn text(status: StatusCode, text: impl Into<Bytes>, outcome: Outcome) -> Self {
         let mut headers = HeaderMap::new();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-        Self { status, headers, content: Content::Text(text.into()), outcome, from: None }
+        Self { status, headers, content: ResponseContent::Text(text.into()), outcome, from: None }
     }
 
     pub(super) fn not_cached(request: &ClientRequest) -> Self {
@@ -74,14 +74,14 @@ impl ProxyResponse {
         Self::text(StatusCode::GATEWAY_TIMEOUT, text, Outcome::Miss)
     }
 
-    /// Creates the error response for a failed request. `what` is the requested resource and `name` is this node's
+    /// Creates the error response for a failed request. `subject` is the requested resource and `name` is this node's
     /// name.
-    pub fn fault(fault: &Fault, what: &str, name: &str) -> Self {
+    pub fn fault(fault: &Fault, subject: &str, name: &str) -> Self {
         let status = fault.http_status();
         let first = fault.headline().or(status.canonical_reason()).unwrap_or("Error");
         let outcome = if status == StatusCode::FORBIDDEN { Outcome::Denied } else { Outcome::Error };
         let mut reply =
-            Self::text(status, format!("{first}\n\nimirror {name} could not serve {what}:\n{fault}\n"), outcome);
+            Self::text(status, format!("{first}\n\nimirror {name} could not serve {subject}:\n{fault}\n"), outcome);
         if let Ok(value) = HeaderValue::try_from(format!("{name}; fwd=miss; detail={}", fault.label())) {
             reply.headers.insert(CACHE_STATUS, value);
         }
@@ -102,7 +102,7 @@ impl ProxyResponse {
         let why = self.headers.get(PROXY_STATUS).cloned();
         let why = why.or_else(|| proxy_status(&format!("{} responded with {}", url.host(), self.status)));
         let headers = why.map(|why| (PROXY_STATUS, why)).into_iter().chain([(LOCATION, location)]).collect();
-        Self { status: StatusCode::FOUND, headers, content: Content::Text(Bytes::new()), ..self }
+        Self { status: StatusCode::FOUND, headers, content: ResponseContent::Text(Bytes::new()), ..self }
     }
 }
 
@@ -136,7 +136,7 @@ pub(super) fn content_headers(
         // `Expires` is relative to `Date` (RFC 9111, section 4.2.1). With a current date, a downstream cache would
         // subtract the age twice.
         if headers.contains_key(EXPIRES)
-            && let Ok(date) = HeaderValue::try_from(HttpDate::before(Duration::from_secs(age)))
+            && let Ok(date) = HeaderValue::try_from(HttpDate::earlier_by(Duration::from_secs(age)))
         {
             headers.insert(DATE, date);
         }

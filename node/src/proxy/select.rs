@@ -6,13 +6,13 @@ use http::header::{AGE, CONTENT_RANGE, CONTENT_TYPE, DATE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::response::{content_headers, set_length};
-use super::{ClientRequest, Content, Proxy, ProxyResponse, Segments, StoredContent, range};
+use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, Segments, StoredContent, range};
 use crate::family::{Class, ExpectedContent};
 use crate::fault::Fault;
 use crate::fetch::Download;
 use crate::os::tasks;
 use crate::rules;
-use crate::rules::conditional::{self, Condition};
+use crate::rules::conditional::{self, PreconditionResult};
 use crate::rules::packages::RequestDirectives;
 use crate::rules::resume::ContentRange;
 use crate::snapshots::ServedMetadata;
@@ -20,21 +20,21 @@ use crate::store::{Blob, Entry, Head};
 use crate::telemetry::{Hierarchy, Outcome};
 
 /// The status, headers and body segments that were selected for a request.
-struct Selection {
+struct ContentSelection {
     status: StatusCode,
     headers: HeaderMap,
     /// `None` if the response has no body.
     segments: Option<Segments>,
 }
 
-impl Selection {
+impl ContentSelection {
     fn into_response(
         self,
         outcome: Outcome,
         from: Option<String>,
-        content: impl FnOnce(Segments) -> Content,
+        content: impl FnOnce(Segments) -> ResponseContent,
     ) -> ProxyResponse {
-        let content = self.segments.map_or(Content::Empty, content);
+        let content = self.segments.map_or(ResponseContent::Empty, content);
         ProxyResponse { status: self.status, headers: self.headers, content, outcome, from }
     }
 }
@@ -48,21 +48,22 @@ impl Proxy {
         outcome: Outcome,
     ) -> ProxyResponse {
         let outcome = if outcome == Outcome::Hit && blob.in_memory() { Outcome::MemoryHit } else { outcome };
-        let now = self.handles().clock.now();
+        let now = self.services().clock.now();
         let age = rules::current_age(&entry.head.headers, entry.confirmed_at(), now).as_secs();
         let mut headers = content_headers(
             &entry.head,
-            &self.handles().hops.via,
+            &self.services().hops.via,
             Some(age),
-            self.handles().hops.cache_status(outcome),
+            self.services().hops.cache_status(outcome),
         );
         // For content cached under RFC 9111, keep the stored `Date`, which each 304 updates.
         if let Some(date) = entry.head.headers.get(DATE).filter(|_| !entry.class.is_repository_content()) {
             headers.insert(DATE, date.clone());
         }
-        let selected = select(request, &entry.head, Some(entry.size), headers);
+        let selected = select_content(request, &entry.head, Some(entry.size), headers);
         self.record_served_metadata(request, selected.status, ServedMetadata::Stored(&entry));
-        selected.into_response(outcome, None, |segments| Content::Stored(StoredContent { entry, blob }, segments))
+        selected
+            .into_response(outcome, None, |segments| ResponseContent::Stored(StoredContent { entry, blob }, segments))
     }
 
     pub(super) fn partial_object_response(
@@ -73,33 +74,34 @@ impl Proxy {
     ) -> ProxyResponse {
         let head = &download.plan().head;
         // Add the time since the download started to upstream's `Age`.
-        let age = || rules::current_age(&head.headers, download.started, self.handles().clock.now()).as_secs();
+        let age = || rules::current_age(&head.headers, download.started, self.services().clock.now()).as_secs();
         let age = head.headers.contains_key(AGE).then(age);
-        let cache_status = match download.peer().map(|peer| self.handles().site.name_of(peer)) {
+        let cache_status = match download.peer().map(|peer| self.services().site.name_of(peer)) {
             Some(peer) => {
                 let stored = outcome == Outcome::PeerHit && download.options.keep;
-                self.handles().hops.cache_status_after(&peer, download.expected().is_some(), outcome, stored)
+                self.services().hops.cache_status_after(&peer, download.expected_object().is_some(), outcome, stored)
             }
-            None => self.handles().hops.cache_status(outcome),
+            None => self.services().hops.cache_status(outcome),
         };
-        let headers = content_headers(head, &self.handles().hops.via, age, cache_status);
-        let selected = select(request, head, download.total(), headers);
-        self.record_served_metadata(request, selected.status, ServedMetadata::Growing(download));
+        let headers = content_headers(head, &self.services().hops.via, age, cache_status);
+        let selected = select_content(request, head, download.total_len(), headers);
+        self.record_served_metadata(request, selected.status, ServedMetadata::Partial(download));
         if selected.segments.is_none() && download.plan().class != Class::Package {
             // Keep the download running. Otherwise the next reader could join a paused download and get an outdated
             // version.
             let (download, reader) = (download.clone(), download.reader());
             tasks::spawn("read to the end", async move {
-                download.completed().await;
+                download.wait_for_completion().await;
                 drop(reader);
             });
         }
         let reader = Box::new(download.reader().with_own_sources(&request.sources));
-        selected.into_response(outcome, Some(download.source()), |segments| Content::Growing(reader, segments))
+        selected
+            .into_response(outcome, Some(download.source_name()), |segments| ResponseContent::Partial(reader, segments))
     }
 
     /// Serves a HEAD request for an uncached file from a peer's or upstream's headers, without transferring the body.
-    pub(super) async fn head(
+    pub(super) async fn respond_to_head(
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
@@ -107,7 +109,7 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         // As for GET, metadata that must be verified never comes from a peer, and a peer's immutable content counts as
         // current.
-        let may_be_told = self.handles().options.keyring(&request.key).is_none();
+        let may_be_told = self.services().options.keyring_for(&request.key).is_none();
         let is_current = !expected.may_change() && !directives.revalidate;
         if may_be_told
             && is_current
@@ -130,29 +132,37 @@ impl Proxy {
         expected: &ExpectedContent,
         outcome: Outcome,
     ) -> Option<ProxyResponse> {
-        let (peer, offer) = self.fetcher.head_from_peers(&request.to_fetch(expected)).await?;
-        let peer = self.handles().site.name_of(peer);
-        let head = &offer.described.head;
-        let cache_status = self.handles().hops.cache_status_after(&peer, offer.object.is_some(), outcome, false);
+        let (peer, offer) = self.fetcher.head_from_peers(&request.to_fetch_request(expected)).await?;
+        let peer = self.services().site.name_of(peer);
+        let head = &offer.metadata.head;
+        let cache_status = self.services().hops.cache_status_after(&peer, offer.object.is_some(), outcome, false);
         let headers =
-            content_headers(head, &self.handles().hops.via, Some(offer.confirmed_age.as_secs()), cache_status);
+            content_headers(head, &self.services().hops.via, Some(offer.confirmed_age.as_secs()), cache_status);
         let from = Hierarchy::Sibling(&peer).to_string();
-        Some(select(request, head, offer.total, headers).into_response(outcome, Some(from), |_| Content::Empty))
+        Some(
+            select_content(request, head, offer.total, headers)
+                .into_response(outcome, Some(from), |_| ResponseContent::Empty),
+        )
     }
 }
 
-/// Applies the client's conditions and ranges. `total` is `None` if the length is not known yet, in which case ranges
-/// are ignored.
-fn select(request: &ClientRequest, head: &Head, total: Option<u64>, mut headers: HeaderMap) -> Selection {
-    match conditional::evaluate(&request.method, &request.headers, head.status, &head.headers) {
-        Condition::Full => {}
-        Condition::NotModified => {
+/// Applies the client's conditions and ranges. `total` is `None` if the length is not known yet, in which case
+/// ranges are ignored.
+fn select_content(
+    request: &ClientRequest,
+    head: &Head,
+    total: Option<u64>,
+    mut headers: HeaderMap,
+) -> ContentSelection {
+    match conditional::evaluate_preconditions(&request.method, &request.headers, head.status, &head.headers) {
+        PreconditionResult::Full => {}
+        PreconditionResult::NotModified => {
             headers.remove(CONTENT_TYPE);
-            return Selection { status: StatusCode::NOT_MODIFIED, headers, segments: None };
+            return ContentSelection { status: StatusCode::NOT_MODIFIED, headers, segments: None };
         }
-        Condition::PreconditionFailed => {
+        PreconditionResult::PreconditionFailed => {
             set_length(&mut headers, Some(0));
-            return Selection { status: StatusCode::PRECONDITION_FAILED, headers, segments: None };
+            return ContentSelection { status: StatusCode::PRECONDITION_FAILED, headers, segments: None };
         }
     }
     // Ranges apply only to a GET whose response would otherwise be 200 (RFC 9110, section 14.2).
@@ -160,11 +170,11 @@ fn select(request: &ClientRequest, head: &Head, total: Option<u64>, mut headers:
     let range = request.headers.get(RANGE).and_then(|v| v.to_str().ok()).filter(|_| ranges);
     let expected = match (range, total) {
         (Some(range), Some(total)) if conditional::range_applies(&request.headers, &head.headers) => {
-            range::parse(range, total)
+            range::parse_range_header(range, total)
         }
-        _ => range::Ranges::Whole,
+        _ => range::RequestedRanges::Whole,
     };
-    if expected != range::Ranges::Whole {
+    if expected != range::RequestedRanges::Whole {
         // Upstream may have sent a `Content-Range` for the whole content.
         headers.remove(CONTENT_RANGE);
     }
@@ -175,16 +185,16 @@ fn select(request: &ClientRequest, head: &Head, total: Option<u64>, mut headers:
         (head.status, Segments::whole(total))
     };
     let (status, segments) = match expected {
-        range::Ranges::Whole => whole(&mut headers),
-        range::Ranges::One(range) => {
+        range::RequestedRanges::Whole => whole(&mut headers),
+        range::RequestedRanges::One(range) => {
             set_length(&mut headers, Some(range.end - range.start));
             let sent = ContentRange { first: range.start, last: range.end.saturating_sub(1), total };
             headers.insert(CONTENT_RANGE, sent.to_value());
             (StatusCode::PARTIAL_CONTENT, Segments::range(range))
         }
-        range::Ranges::Several(ranges) => {
+        range::RequestedRanges::Several(ranges) => {
             let kind = headers.get(CONTENT_TYPE).and_then(|v| v.to_str().ok()).map(str::to_owned);
-            match range::multipart(&ranges, known_total, kind.as_deref(), request.key.as_str().as_bytes()) {
+            match range::multipart_body(&ranges, known_total, kind.as_deref(), request.key.as_str().as_bytes()) {
                 Some((kind, parts)) => {
                     // The object's own content type moves into the headers of each part.
                     if let Ok(value) = HeaderValue::try_from(kind) {
@@ -196,14 +206,14 @@ fn select(request: &ClientRequest, head: &Head, total: Option<u64>, mut headers:
                 None => whole(&mut headers),
             }
         }
-        range::Ranges::Unsatisfiable => {
+        range::RequestedRanges::Unsatisfiable => {
             let value = HeaderValue::try_from(format!("bytes */{known_total}"));
             headers.extend(value.ok().map(|value| (CONTENT_RANGE, value)));
             set_length(&mut headers, Some(0));
-            return Selection { status: StatusCode::RANGE_NOT_SATISFIABLE, headers, segments: None };
+            return ContentSelection { status: StatusCode::RANGE_NOT_SATISFIABLE, headers, segments: None };
         }
     };
-    Selection { status, headers, segments: Some(segments) }
+    ContentSelection { status, headers, segments: Some(segments) }
 }
 
 #[cfg(test)]
@@ -225,7 +235,7 @@ mod tests {
         };
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/x-deb"))]);
         let head = Head { status: StatusCode::OK, headers: headers.clone() };
-        let selected = select(&request, &head, Some(1000), headers);
+        let selected = select_content(&request, &head, Some(1000), headers);
         assert_eq!(selected.status, StatusCode::PARTIAL_CONTENT);
         let kinds: Vec<_> = selected.headers.get_all(CONTENT_TYPE).iter().map(|kind| kind.to_str().unwrap()).collect();
         assert!(matches!(kinds[..], [kind] if kind.starts_with("multipart/byteranges")), "{kinds:?}");

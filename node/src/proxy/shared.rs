@@ -6,11 +6,11 @@ use std::sync::Arc;
 use http::header::{CONTENT_LENGTH, DATE, IF_MATCH, IF_UNMODIFIED_SINCE, VIA};
 use http::{HeaderMap, Method, StatusCode};
 
-use super::{Cached, ClientRequest, Proxy, ProxyResponse};
+use super::{CacheLookup, ClientRequest, Proxy, ProxyResponse};
 use crate::content::Url;
 use crate::family::{cache_key, classify};
 use crate::fault::Fault;
-use crate::fetch::{Caching, Download, FetchOutcome, FetchRequest, OtherContent};
+use crate::fetch::{CachingPolicy, Download, FetchOutcome, FetchRequest, OtherContent};
 use crate::os::tasks;
 use crate::repository::ResolvedUrl;
 use crate::rules::cache_control::Directives;
@@ -18,7 +18,7 @@ use crate::rules::packages::RequestDirectives;
 use crate::rules::{self, CacheDecision, RevalidationFailure, StoredResponse, Variants, Version};
 use crate::store::Entry;
 use crate::telemetry::Outcome;
-use crate::upstream::{RequestBody, resolve, strip_hop_by_hop};
+use crate::upstream::{RequestBody, resolve_reference, strip_hop_by_hop};
 
 /// Maximum number of cache lookups and shared fetches before a request is passed through.
 const LOOKUPS_MAX: usize = 3;
@@ -32,18 +32,19 @@ impl Proxy {
         if body.is_some() || request.method != Method::GET && request.method != Method::HEAD {
             return self.pass_and_invalidate(request, body).await;
         }
-        let mut fetch = to_fetch(&request);
+        let mut fetch = to_fetch_request(&request);
         for _ in 0..LOOKUPS_MAX {
             let (cached, download) = self.find_shared(&mut fetch).await;
             let suiting = cached.clone().filter(|(entry, _)| matches_request(&request, &entry.head.headers));
-            let reuse =
-                |stored: Option<StoredResponse<'_>>| rules::reuse(&request.headers, stored, self.handles().clock.now());
+            let reuse = |stored: Option<StoredResponse<'_>>| {
+                rules::decide_reuse(&request.headers, stored, self.services().clock.now())
+            };
             let is_fresh = |download: &Arc<Download>| {
                 let head = &download.plan().head;
                 let running = StoredResponse { head, confirmed_at: download.started };
                 matches_request(&request, &head.headers) && reuse(Some(running)) == CacheDecision::Serve
             };
-            match (reuse(suiting.as_ref().map(|(entry, _)| stored(entry))), suiting, &download) {
+            match (reuse(suiting.as_ref().map(|(entry, _)| as_stored_response(entry))), suiting, &download) {
                 (CacheDecision::Serve, Some((entry, blob)), _) => {
                     return Ok(self.stored_response(&request, entry, blob, Outcome::Hit));
                 }
@@ -52,7 +53,7 @@ impl Proxy {
                     return Ok(self.partial_object_response(&request, download, Outcome::Collapsed));
                 }
                 (CacheDecision::ServeAndValidate, Some((entry, blob)), _) => {
-                    if !fetch.sources.is_empty() && !self.handles().downloads.has(&fetch.key) {
+                    if !fetch.sources.is_empty() && !self.services().downloads.is_downloading(&fetch.key) {
                         let fetcher = self.fetcher.clone();
                         tasks::spawn("validate", async move { fetcher.fetch(fetch).await });
                     }
@@ -70,14 +71,15 @@ impl Proxy {
                     && reply.status == StatusCode::OK
                     && entry.version().is_contradicted_by(theirs, true)
                 {
-                    let _ = self.handles().store.remove(entry.key).await;
+                    let _ = self.services().store.remove(entry.key).await;
                 }
                 return Ok(reply);
             }
             // Pass the request through if it cannot be shared. Do the same while an unsuitable download is running,
             // because a second one could not be cached.
             let wanted = cached.is_some() || !rules::is_conditional_or_partial(&request.headers);
-            let may_fetch = !fetch.sources.is_empty() && wanted && !Directives::of(&request.headers).has("no-store");
+            let may_fetch =
+                !fetch.sources.is_empty() && wanted && !Directives::from_headers(&request.headers).has("no-store");
             if !may_fetch || download.is_some() {
                 break;
             }
@@ -89,29 +91,30 @@ impl Proxy {
     }
 
     /// Returns the cached entry for an unconditional request for `url`, and whether it could be reused.
-    pub(super) async fn reuse(&self, url: &Url) -> (Option<Arc<Entry>>, CacheDecision) {
+    pub(super) async fn decide_reuse(&self, url: &Url) -> (Option<Arc<Entry>>, CacheDecision) {
         let mut fetch =
             FetchRequest::new(ResolvedUrl { key: url.clone(), sources: Vec::new() }, classify(url).expected_content());
         let entry = self.find_shared(&mut fetch).await.0.map(|(entry, _)| entry);
-        let reuse = rules::reuse(&fetch.headers, entry.as_deref().map(stored), self.handles().clock.now());
+        let reuse =
+            rules::decide_reuse(&fetch.headers, entry.as_deref().map(as_stored_response), self.services().clock.now());
         (entry, reuse)
     }
 
     /// Looks up the cached response and the running download for a request, and updates `fetch` with the variant's key
     /// and entry.
-    async fn find_shared(&self, fetch: &mut FetchRequest) -> (Cached, Option<Arc<Download>>) {
+    async fn find_shared(&self, fetch: &mut FetchRequest) -> (CacheLookup, Option<Arc<Download>>) {
         fetch.key = fetch.url.key_hash();
-        let mut download = self.handles().downloads.join_in_progress(&fetch.key).await;
-        let mut entry = self.handles().store.lookup(fetch.key).await.unwrap_or_default();
-        if let Some(variants) = entry.as_ref().and_then(|entry| Variants::read(&entry.head)) {
-            fetch.key = variants.key(&fetch.url, &fetch.headers);
-            download = self.handles().downloads.join_in_progress(&fetch.key).await;
-            entry = self.handles().store.lookup(fetch.key).await.unwrap_or_default();
+        let mut download = self.services().downloads.join_in_progress(&fetch.key).await;
+        let mut entry = self.services().store.lookup(fetch.key).await.unwrap_or_default();
+        if let Some(variants) = entry.as_ref().and_then(|entry| Variants::from_head(&entry.head)) {
+            fetch.key = variants.variant_key(&fetch.url, &fetch.headers);
+            download = self.services().downloads.join_in_progress(&fetch.key).await;
+            entry = self.services().store.lookup(fetch.key).await.unwrap_or_default();
         }
         let confirmed_at = entry.as_ref().map(|entry| entry.confirmed_at());
-        fetch.caching = Caching::Rfc9111(OtherContent { confirmed_at, ..OtherContent::default() });
+        fetch.caching = CachingPolicy::Rfc9111(OtherContent { confirmed_at, ..OtherContent::default() });
         let cached = match entry {
-            Some(entry) => self.handles().store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
+            Some(entry) => self.services().store.open_blob(&entry).await.ok().map(|blob| (entry, blob)),
             None => None,
         };
         fetch.cached = cached.as_ref().map(|(entry, _)| entry.clone());
@@ -123,11 +126,11 @@ impl Proxy {
         &self,
         request: &ClientRequest,
         fetch: &mut FetchRequest,
-        cached: Cached,
+        cached: CacheLookup,
     ) -> Result<Option<ProxyResponse>, Fault> {
         let own = match &fetch.caching {
-            Caching::Rfc9111(other) => other.own_headers.clone(),
-            Caching::Repository { .. } => Arc::default(),
+            CachingPolicy::Rfc9111(other) => other.own_headers.clone(),
+            CachingPolicy::Repository { .. } => Arc::default(),
         };
         let (fetched, has_joined) = self.fetcher.fetch(fetch.clone()).await;
         let failure = match &fetched {
@@ -137,13 +140,14 @@ impl Proxy {
         };
         if let (Some(failure), Some((entry, blob))) = (failure, &cached)
             && matches_request(request, &entry.head.headers)
-            && rules::stale_if_error(&request.headers, stored(entry), failure, self.handles().clock.now()).is_some()
+            && rules::stale_if_error(&request.headers, as_stored_response(entry), failure, self.services().clock.now())
+                .is_some()
         {
             return Ok(Some(self.stored_response(request, entry.clone(), blob.clone(), Outcome::Stale)));
         }
         let mut cached = cached;
         match &fetched {
-            FetchOutcome::Completed => return Ok(None),
+            FetchOutcome::AlreadyStored => return Ok(None),
             FetchOutcome::Revalidated => {
                 // Look the entry up again, because revalidation has updated its headers.
                 cached = self.find_shared(fetch).await.0;
@@ -151,7 +155,7 @@ impl Proxy {
                     return Ok(None);
                 }
             }
-            FetchOutcome::Download(download) if has_joined => {
+            FetchOutcome::Downloading(download) if has_joined => {
                 // The `Vary` header is known now, so check that the download is this client's variant.
                 self.find_shared(fetch).await;
                 if fetch.key != download.key() || !matches_request(request, &download.plan().head.headers) {
@@ -183,7 +187,7 @@ impl Proxy {
     ) -> Result<ProxyResponse, Fault> {
         let (method, url, key) = (request.method.clone(), request.url.clone(), request.key.clone());
         let reply = self.pass_through(request, body).await?;
-        let mut gone = rules::invalidated(&method, &url, reply.status, &reply.headers, resolve);
+        let mut gone = rules::invalidated_urls(&method, &url, reply.status, &reply.headers, resolve_reference);
         if !gone.is_empty() {
             gone.push(key);
         }
@@ -201,15 +205,15 @@ impl Proxy {
 }
 
 /// Builds the fetch for a request. It has no sources if the request headers make the response unshareable.
-fn to_fetch(request: &ClientRequest) -> FetchRequest {
+fn to_fetch_request(request: &ClientRequest) -> FetchRequest {
     let mut headers = request.headers.clone();
     strip_hop_by_hop(&mut headers);
     let shared = rules::shared_headers(&headers);
     let sources = shared.iter().map(|_| request.url.clone()).collect();
     let classification = ResolvedUrl { key: request.key.clone(), sources };
     let mut fetch = FetchRequest::new(classification, classify(&request.key).expected_content());
-    fetch.caching = Caching::Rfc9111(OtherContent::default());
-    fetch.force_revalidate = RequestDirectives::of(&request.headers).revalidate;
+    fetch.caching = CachingPolicy::Rfc9111(OtherContent::default());
+    fetch.force_revalidate = RequestDirectives::from_headers(&request.headers).revalidate;
     fetch.headers = shared.unwrap_or(headers);
     fetch
 }
@@ -219,7 +223,7 @@ fn to_fetch(request: &ClientRequest) -> FetchRequest {
 fn with_private_headers(mut reply: ProxyResponse, mut own: HeaderMap) -> ProxyResponse {
     own.remove(DATE);
     own.remove(VIA);
-    rules::update(&mut reply.headers, &own);
+    rules::update_head(&mut reply.headers, &own);
     reply
 }
 
@@ -227,7 +231,7 @@ fn matches_request(request: &ClientRequest, headers: &HeaderMap) -> bool {
     rules::may_be_shared_with(&request.headers, headers)
 }
 
-fn stored(entry: &Entry) -> StoredResponse<'_> {
+fn as_stored_response(entry: &Entry) -> StoredResponse<'_> {
     StoredResponse { head: &entry.head, confirmed_at: entry.confirmed_at() }
 }
 
@@ -236,20 +240,20 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::proxy::tests::Lab;
+    use crate::proxy::tests::Fixture;
 
     #[tokio::test]
     async fn entry_revalidated_since_lookup_is_not_fetched_again() {
-        let lab = Lab::new().await;
+        let lab = Fixture::new().await;
         lab.put("/page", 1);
         let (proxy, request) = (&lab.proxy, lab.client_request("/page", HeaderMap::new()));
         assert_eq!(proxy.serve_other_content(request.clone(), None).await.unwrap().status, StatusCode::OK);
-        proxy.handles().downloads.all_completed().await;
-        let mut fetch = to_fetch(&request);
+        proxy.services().downloads.wait_for_all().await;
+        let mut fetch = to_fetch_request(&request);
         let (cached, _) = proxy.find_shared(&mut fetch).await;
         lab.clock.advance(Duration::from_secs(1000));
         // Simulate another request revalidating the entry after the lookup.
-        proxy.handles().store.mark_revalidated(&cached.as_ref().unwrap().0, None);
-        assert!(matches!(proxy.fetcher.fetch(fetch).await, (FetchOutcome::Completed, false)));
+        proxy.services().store.mark_revalidated(&cached.as_ref().unwrap().0, None);
+        assert!(matches!(proxy.fetcher.fetch(fetch).await, (FetchOutcome::AlreadyStored, false)));
     }
 }

@@ -18,12 +18,12 @@ pub enum Target {
     Repo { name: String, rest: String },
     /// A path and query that starts with neither a repository name nor a qualified host name. It may be a file outside
     /// a repository, such as `/NAME/../pool/a.rpm` after the client has normalised it. Otherwise see [`at_short_name`].
-    Above(String),
-    /// A path and query under `/v2/`. It addresses the container registry mirror, unless it resolves like `Above`.
+    AboveRepo(String),
+    /// A path and query under `/v2/`. It addresses the container registry mirror, unless it resolves like `AboveRepo`.
     Registry(String),
     /// `GET /-/list/SCHEME/HOST/PATH/-/rest?QUERY` for the repository whose mirror list is at
     /// `SCHEME://HOST/PATH?QUERY`. `rest` starts with a slash, and is just `/` in a request for the mirror list itself.
-    List { list: Url, rest: String },
+    MirrorList { list: Url, rest: String },
     /// `CONNECT host:port`.
     Tunnel { host: String, port: u16 },
     /// One of the node's own pages, with its path.
@@ -54,10 +54,10 @@ pub fn parse_target(
     let host = host.map_err(|_| Fault::bad_request("the Host header is malformed"))?;
     check_method(method)?;
     if method == Method::CONNECT {
-        return tunnel(uri);
+        return parse_connect_target(uri);
     }
     if uri.scheme().is_some() || uri.authority().is_some() {
-        return absolute(uri);
+        return parse_absolute_form(uri);
     }
     let path = uri.path_and_query().map_or("", |p| p.as_str());
     if path == "*" {
@@ -68,7 +68,7 @@ pub fn parse_target(
     }
     let Some(rest) = path.strip_prefix('/') else { return Err(Fault::bad_request("the request target is malformed")) };
     let (first, tail) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
-    if let Some(target) = list(path).filter(|_| first.is_empty() || first == "-") {
+    if let Some(target) = parse_mirror_list_path(path).filter(|_| first.is_empty() || first == "-") {
         return target;
     }
     if first.is_empty() && !rest.starts_with('/') || first == "-" {
@@ -79,24 +79,24 @@ pub fn parse_target(
         return Err(Fault::bad_request("the Host header is malformed"));
     }
     if first == "HTTPS" {
-        return https(tail);
+        return parse_https_path(tail);
     }
     if is_repo(first) {
         let slash = if tail.starts_with('/') { "" } else { "/" };
         return Ok(Target::Repo { name: first.to_owned(), rest: format!("{slash}{tail}") });
     }
     if first.contains(['.', ':']) {
-        return url(false, first, tail);
+        return resource_target(false, first, tail);
     }
     // Another proxy is treating this node as the origin server. Squid does this on parent connections that were opened
     // before it reloaded its configuration.
     if let Some(host) = host.filter(|host| headers.contains_key(VIA) && !is_this_node(host, &is_own_name, local)) {
-        return url(false, host, path);
+        return resource_target(false, host, path);
     }
     match first {
         "" => Err(unknown_path(path)),
         "v2" => Ok(Target::Registry(path.to_owned())),
-        _ => Ok(Target::Above(path.to_owned())),
+        _ => Ok(Target::AboveRepo(path.to_owned())),
     }
 }
 
@@ -118,40 +118,40 @@ pub fn unknown_path(path: &str) -> Fault {
 /// Rejects overlong methods and standard methods in the wrong case. Methods are case-sensitive (RFC 9110, section 9.1),
 /// so a server that treats `get` as GET would disagree with the cache. No registered method is longer than 17 letters.
 fn check_method(method: &Method) -> Result<(), Fault> {
-    const KNOWN: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH", "CONNECT"];
+    const KNOWN_METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "TRACE", "PATCH", "CONNECT"];
     let name = method.as_str();
-    let nearly = KNOWN.iter().any(|known| name != *known && name.eq_ignore_ascii_case(known));
+    let nearly = KNOWN_METHODS.iter().any(|known| name != *known && name.eq_ignore_ascii_case(known));
     if nearly || name.len() > 32 { Err(Fault::bad_request("unknown request method")) } else { Ok(()) }
 }
 
-fn absolute(uri: &Uri) -> Result<Target, Fault> {
+fn parse_absolute_form(uri: &Uri) -> Result<Target, Fault> {
     let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
         return Err(Fault::bad_request("a request target with only a host and port is allowed only with CONNECT"));
     };
     let tail = uri.path_and_query().map_or("", |p| p.as_str());
     // Accept the form `http://HTTPS///host/path`.
     if authority.as_str() == "HTTPS" && tail.starts_with("//") {
-        return https(tail);
+        return parse_https_path(tail);
     }
     let https = match scheme {
         "http" => false,
         "https" => true,
         _ => return Err(Fault::bad_request("the scheme is neither http nor https")),
     };
-    url(https, authority.as_str(), tail)
+    resource_target(https, authority.as_str(), tail)
 }
 
 /// Parses the `///host/path` that follows `HTTPS`.
-fn https(tail: &str) -> Result<Target, Fault> {
+fn parse_https_path(tail: &str) -> Result<Target, Fault> {
     let rest = tail.trim_start_matches('/');
     let (authority, path) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
     // pip percent-encodes the colon before the port, because the authority is part of the path here.
-    url(true, &authority.replace("%3A", ":"), path)
+    resource_target(true, &authority.replace("%3A", ":"), path)
 }
 
 /// Parses a target under `/-/list/`, which stands for a mirror list. dnf and zypper insert the file's path before the
 /// query, so the query belongs to the mirror list.
-fn list(target: &str) -> Option<Result<Target, Fault>> {
+fn parse_mirror_list_path(target: &str) -> Option<Result<Target, Fault>> {
     let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
     // Clients that join a base URL and a path may have two slashes between them.
     let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
@@ -172,14 +172,14 @@ fn list(target: &str) -> Option<Result<Target, Fault>> {
     let query = query.filter(|query| !query.is_empty()).map(|query| format!("?{query}")).unwrap_or_default();
     let list = Url::from_parts(classification[0] == "https", host, &format!("/{}{query}", list.join("/")));
     let slash = if path.ends_with('/') && !rest.is_empty() { "/" } else { "" };
-    Some(list.map(|list| Target::List { list, rest: format!("/{}{slash}", rest.join("/")) }).map_err(Fault::from))
+    Some(list.map(|list| Target::MirrorList { list, rest: format!("/{}{slash}", rest.join("/")) }).map_err(Fault::from))
 }
 
-fn url(https: bool, authority: &str, tail: &str) -> Result<Target, Fault> {
+fn resource_target(https: bool, authority: &str, tail: &str) -> Result<Target, Fault> {
     Url::from_parts(https, authority, tail).map(Target::Resource).map_err(Fault::from)
 }
 
-fn tunnel(uri: &Uri) -> Result<Target, Fault> {
+fn parse_connect_target(uri: &Uri) -> Result<Target, Fault> {
     let authority = uri.authority().ok_or_else(|| Fault::bad_request("CONNECT needs HOST:PORT"))?;
     let port =
         authority.port_u16().filter(|port| *port != 0).ok_or_else(|| Fault::bad_request("CONNECT requires a port"))?;
@@ -190,11 +190,11 @@ fn tunnel(uri: &Uri) -> Result<Target, Fault> {
 /// Returns whether a page is meant for programs such as clients, load balancers and Prometheus. All other pages under
 /// `/-/` describe the site and must be protected against DNS rebinding.
 fn is_machine_endpoint(path: &str) -> bool {
-    const PAGES: [&str; 7] =
+    const ENDPOINT_PATHS: [&str; 7] =
         ["/-/nodes", "/-/health", "/-/metrics", "/-/clients", "/-/proxy.pac", "/-/setup", "/-/setup.sh"];
-    const DIRS: [&str; 5] = ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
+    const ENDPOINT_PREFIXES: [&str; 5] = ["/-/mirrorlist/", "/-/metalink/", "/-/mirrors/", "/-/assets/", "/-/program/"];
     let path = path.split('?').next().unwrap_or_default();
-    PAGES.contains(&path) || DIRS.iter().any(|dir| path.starts_with(dir))
+    ENDPOINT_PATHS.contains(&path) || ENDPOINT_PREFIXES.iter().any(|dir| path.starts_with(dir))
 }
 
 fn is_own_host(host: &str, is_own_name: impl Fn(&str) -> bool) -> bool {
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(by_proxy("192.0.2.1:80", "/pool/a.deb"), resource("http://192.0.2.1/pool/a.deb"));
         assert_eq!(by_proxy("192.0.2.9:3142", "/pool/a.deb"), resource("http://192.0.2.9:3142/pool/a.deb"));
         for own in ["lab1:3142", "192.0.2.1:3142"] {
-            assert_eq!(by_proxy(own, "/pool/a.deb"), Some(Target::Above("/pool/a.deb".into())), "{own}");
+            assert_eq!(by_proxy(own, "/pool/a.deb"), Some(Target::AboveRepo("/pool/a.deb".into())), "{own}");
         }
         // A path that starts with a host or repository name takes precedence over `Host`.
         assert_eq!(by_proxy("example.org", "/example.net/a.deb"), resource("http://example.net/a.deb"));
@@ -261,7 +261,8 @@ mod tests {
     fn every_supported_target_form_is_parsed() {
         let resource = |url: &str| Ok(Target::Resource(Url::parse(url).unwrap()));
         let own = |path: &str| Ok(Target::Own(path.to_owned()));
-        let list = |url: &str, rest: &str| Ok(Target::List { list: Url::parse(url).unwrap(), rest: rest.to_owned() });
+        let list =
+            |url: &str, rest: &str| Ok(Target::MirrorList { list: Url::parse(url).unwrap(), rest: rest.to_owned() });
         for (method, uri, host, target) in [
             ("GET", "http://Example.org/a?b", "evil.example.org", resource("http://example.org/a?b")),
             ("GET", "http://example.org", "example.org", resource("http://example.org/")),
@@ -272,7 +273,7 @@ mod tests {
             ("GET", "/HTTPS///example.org%3A81/a%3Ab", "lab1:3142", resource("https://example.org:81/a%3Ab")),
             ("GET", "/fedora/a/b", "lab1", Ok(Target::Repo { name: "fedora".into(), rest: "/a/b".into() })),
             ("GET", "/fedora", "lab1", Ok(Target::Repo { name: "fedora".into(), rest: "/".into() })),
-            ("GET", "/nothing/here?x", "lab1", Ok(Target::Above("/nothing/here?x".into()))),
+            ("GET", "/nothing/here?x", "lab1", Ok(Target::AboveRepo("/nothing/here?x".into()))),
             ("GET", "/v2/", "lab1", Ok(Target::Registry("/v2/".into()))),
             ("GET", "/v2/a/tags/list?ns=b", "lab1", Ok(Target::Registry("/v2/a/tags/list?ns=b".into()))),
             ("GET", "/fedora?x", "lab1", Ok(Target::Repo { name: "fedora".into(), rest: "/?x".into() })),

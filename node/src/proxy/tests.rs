@@ -16,15 +16,15 @@ use crate::fetch::tests::services_in;
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::tasks;
 
-const ROOT: &str = "/d/dists/s/InRelease";
-const LIST: &str = "/d/dists/s/main/binary-amd64/Packages";
+const RELEASE_PATH: &str = "/d/dists/s/InRelease";
+const PACKAGES_PATH: &str = "/d/dists/s/main/binary-amd64/Packages";
 /// Upstream responds with 503 for a file that has this body.
 const BUSY: &str = "busy";
 
-const NAMES: &str = "/d/dists/s/main/i18n/Translation-en";
+const TRANSLATION_PATH: &str = "/d/dists/s/main/i18n/Translation-en";
 
 /// A node and its only upstream server. `files` maps each path to its modification day and its body.
-pub(super) struct Lab {
+pub(super) struct Fixture {
     pub(super) proxy: Proxy,
     pub(super) clock: Clock,
     files: Arc<Mutex<BTreeMap<String, (u8, String)>>>,
@@ -32,7 +32,7 @@ pub(super) struct Lab {
     _dir: TempDir,
 }
 
-impl Lab {
+impl Fixture {
     pub(super) async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_800_000_000_000));
@@ -51,7 +51,7 @@ impl Lab {
                         "503 Busy\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".to_owned()
                     }
                     Some((day, body)) => {
-                        let (date, length) = (date(day), body.len());
+                        let (date, length) = (http_date(day), body.len());
                         format!(
                             "200 OK\r\nLast-Modified: {date} GMT\r\nCache-Control: max-age=600\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
                         )
@@ -71,14 +71,14 @@ impl Lab {
     /// Publishes a generation dated `day`, whose top-level metadata lists `paths`.
     fn publish(&self, day: u8, paths: &[&str]) {
         let mut files = self.files.lock();
-        let mut root = format!("Suite: s\nDate: {} UTC\nSHA256:\n", date(day));
+        let mut root = format!("Suite: s\nDate: {} UTC\nSHA256:\n", http_date(day));
         for path in paths {
             let body = format!("Package: p{day}\nFilename: {path}\n");
             let digest: String = sha2::Sha256::digest(&body).iter().map(|byte| format!("{byte:02x}")).collect();
             root += &format!(" {digest} {} {}\n", body.len(), &path["/d/dists/s/".len()..]);
             files.insert((*path).to_owned(), (day, body));
         }
-        files.insert(ROOT.to_owned(), (day, root));
+        files.insert(RELEASE_PATH.to_owned(), (day, root));
     }
 
     pub(super) fn client_request(&self, path: &str, headers: HeaderMap) -> ClientRequest {
@@ -95,16 +95,19 @@ impl Lab {
     }
 
     /// Requests a file, waits until the node has downloaded and parsed it, and returns its modification day.
-    async fn day(&self, path: &str) -> Option<u8> {
+    async fn served_day(&self, path: &str) -> Option<u8> {
         let request = self.client_request(path, HeaderMap::new());
         let url = request.url.clone();
-        let mut read = self.proxy.handles().options.generations.changes();
+        let mut read = self.proxy.services().options.generations.subscribe_to_changes();
         let reply = self.proxy.handle(request, None).await;
         let wanted = self.proxy.snapshots.expected_content(&url, &classify(&url), None).await;
-        if let Some(download) = self.proxy.handles().downloads.join(&wanted.key(&url)) {
-            download.completed().await;
+        if let Some(download) = self.proxy.services().downloads.join(&wanted.key(&url)) {
+            download.wait_for_completion().await;
         }
-        while path == ROOT && reply.outcome == Outcome::Miss && !self.proxy.handles().options.generations.knows(&url) {
+        while path == RELEASE_PATH
+            && reply.outcome == Outcome::Miss
+            && !self.proxy.services().options.generations.has_top_level(&url)
+        {
             read.changed().await.unwrap();
         }
         day_of(&reply)
@@ -115,89 +118,96 @@ fn day_of(reply: &ProxyResponse) -> Option<u8> {
     reply.headers.get(LAST_MODIFIED)?.to_str().unwrap()[5..7].parse().ok()
 }
 
-fn date(day: u8) -> String {
+fn http_date(day: u8) -> String {
     let name = ["Sat", "Sun", "Mon", "Tue", "Wed", "Thu", "Fri"][usize::from(day - 1) % 7];
     format!("{name}, {day:02} Nov 2025 10:11:12")
 }
 
 #[tokio::test]
 async fn upstream_rollback_is_served_after_hold_back() {
-    let lab = Lab::new().await;
-    lab.publish(2, &[LIST]);
-    assert_eq!((lab.day(ROOT).await, lab.day(LIST).await), (Some(2), Some(2)));
-    lab.publish(1, &[LIST]);
-    assert_eq!(lab.day(ROOT).await, Some(2), "it may be a mirror that lags");
-    lab.clock.advance(HoldBackReason::Older.limit());
-    assert_eq!((lab.day(ROOT).await, lab.day(LIST).await), (Some(1), Some(1)));
+    let lab = Fixture::new().await;
+    lab.publish(2, &[PACKAGES_PATH]);
+    assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(2), Some(2)));
+    lab.publish(1, &[PACKAGES_PATH]);
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2), "it may be a mirror that lags");
+    lab.clock.advance(HoldBackReason::Older.time_limit());
+    assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(1), Some(1)));
     // A cached file that is not valid metadata is replaced immediately, even by an older version.
-    lab.files.lock().insert(ROOT.to_owned(), (3, "{\"error\": \"log in\"}".to_owned()));
-    assert_eq!(lab.day(ROOT).await, Some(3));
-    lab.publish(2, &[LIST]);
-    assert_eq!(lab.day(ROOT).await, Some(2));
+    lab.files.lock().insert(RELEASE_PATH.to_owned(), (3, "{\"error\": \"log in\"}".to_owned()));
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3));
+    lab.publish(2, &[PACKAGES_PATH]);
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2));
 }
 
 #[tokio::test]
 async fn a_repository_that_became_a_web_page_is_no_longer_called_current() {
-    let lab = Lab::new().await;
-    lab.publish(1, &[LIST]);
-    assert_eq!((lab.day(ROOT).await, lab.day(LIST).await), (Some(1), Some(1)));
+    let lab = Fixture::new().await;
+    lab.publish(1, &[PACKAGES_PATH]);
+    assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(1), Some(1)));
     let page = "<!DOCTYPE html><title>We have moved</title>".to_owned();
-    lab.files.lock().insert(ROOT.to_owned(), (2, page));
-    assert_eq!(lab.day(ROOT).await, Some(1), "it may be a captive portal's");
-    lab.clock.advance(HoldBackReason::Page.limit());
-    assert_eq!(lab.day(ROOT).await, Some(2), "clients hear what upstream says");
-    assert_eq!(lab.day(LIST).await, Some(1), "what the stored root names is there for who has it");
-    lab.publish(3, &[LIST]);
-    assert_eq!(lab.day(ROOT).await, Some(3), "it is back");
+    lab.files.lock().insert(RELEASE_PATH.to_owned(), (2, page));
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1), "it may be a captive portal's");
+    lab.clock.advance(HoldBackReason::WebPage.time_limit());
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2), "clients hear what upstream says");
+    assert_eq!(lab.served_day(PACKAGES_PATH).await, Some(1), "what the stored root names is there for who has it");
+    lab.publish(3, &[PACKAGES_PATH]);
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3), "it is back");
 }
 
 #[tokio::test]
 async fn missing_file_delays_new_generation_for_limited_time() {
-    let lab = Lab::new().await;
-    lab.publish(1, &[LIST, NAMES]);
-    for path in [ROOT, LIST, NAMES] {
-        assert_eq!(lab.day(path).await, Some(1));
+    let lab = Fixture::new().await;
+    lab.publish(1, &[PACKAGES_PATH, TRANSLATION_PATH]);
+    for path in [RELEASE_PATH, PACKAGES_PATH, TRANSLATION_PATH] {
+        assert_eq!(lab.served_day(path).await, Some(1));
     }
     let lose = |path: &str| lab.files.lock().remove(path);
-    lab.publish(2, &[LIST, NAMES]);
-    lose(NAMES);
-    assert_eq!(lab.day(ROOT).await, Some(1), "a mirror may be getting it just now");
-    lab.clock.advance(HoldBackReason::Lacking.limit());
-    assert_eq!((lab.day(ROOT).await, lab.day(LIST).await, lab.day(NAMES).await), (Some(2), Some(2), None));
-    lab.publish(3, &[LIST, NAMES]);
-    lose(NAMES);
-    assert_eq!(lab.day(ROOT).await, Some(3), "it is known to lack that");
+    lab.publish(2, &[PACKAGES_PATH, TRANSLATION_PATH]);
+    lose(TRANSLATION_PATH);
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1), "a mirror may be getting it just now");
+    lab.clock.advance(HoldBackReason::MissingFiles.time_limit());
+    assert_eq!(
+        (
+            lab.served_day(RELEASE_PATH).await,
+            lab.served_day(PACKAGES_PATH).await,
+            lab.served_day(TRANSLATION_PATH).await
+        ),
+        (Some(2), Some(2), None)
+    );
+    lab.publish(3, &[PACKAGES_PATH, TRANSLATION_PATH]);
+    lose(TRANSLATION_PATH);
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3), "it is known to lack that");
 
     // Upstream has the package index, but from a different generation.
-    let list = lab.files.lock()[LIST].clone();
-    lab.publish(4, &[LIST, NAMES]);
-    lab.files.lock().insert(LIST.to_owned(), (3, list.1 + "\n"));
-    assert_eq!(lab.day(ROOT).await, Some(3));
-    lab.clock.advance(HoldBackReason::Lacking.limit());
-    assert_eq!(lab.day(ROOT).await, Some(3));
-    lab.clock.advance(HoldBackReason::Unfinished.limit());
-    assert_eq!(lab.day(ROOT).await, Some(4));
+    let list = lab.files.lock()[PACKAGES_PATH].clone();
+    lab.publish(4, &[PACKAGES_PATH, TRANSLATION_PATH]);
+    lab.files.lock().insert(PACKAGES_PATH.to_owned(), (3, list.1 + "\n"));
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3));
+    lab.clock.advance(HoldBackReason::MissingFiles.time_limit());
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3));
+    lab.clock.advance(HoldBackReason::Unfinished.time_limit());
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(4));
 }
 
 #[tokio::test]
 async fn client_with_newer_or_partial_copy_gets_no_outdated_bytes() {
-    const PACKAGE: &str = "/d/pool/a_1_amd64.deb";
-    let lab = Lab::new().await;
+    const PACKAGE_PATH: &str = "/d/pool/a_1_amd64.deb";
+    let lab = Fixture::new().await;
     let put = |path: &str, day: u8, body: &str| lab.files.lock().insert(path.to_owned(), (day, body.to_owned()));
-    put(PACKAGE, 1, "first");
-    assert_eq!(lab.day(PACKAGE).await, Some(1));
-    put(PACKAGE, 2, "second");
-    assert_eq!(lab.day(PACKAGE).await, Some(1), "upstream has said that it is good for a while");
-    let newest = format!("{} GMT", date(2));
-    assert_eq!(lab.respond(PACKAGE, IF_MODIFIED_SINCE, &newest).await, (304, Some(2)));
-    put(PACKAGE, 3, "third, and longer");
-    assert_eq!(lab.respond(PACKAGE, RANGE, "bytes=10-").await.1, Some(3));
+    put(PACKAGE_PATH, 1, "first");
+    assert_eq!(lab.served_day(PACKAGE_PATH).await, Some(1));
+    put(PACKAGE_PATH, 2, "second");
+    assert_eq!(lab.served_day(PACKAGE_PATH).await, Some(1), "upstream has said that it is good for a while");
+    let newest = format!("{} GMT", http_date(2));
+    assert_eq!(lab.respond(PACKAGE_PATH, IF_MODIFIED_SINCE, &newest).await, (304, Some(2)));
+    put(PACKAGE_PATH, 3, "third, and longer");
+    assert_eq!(lab.respond(PACKAGE_PATH, RANGE, "bytes=10-").await.1, Some(3));
 
     // A client must not get a range of a possibly different version when upstream cannot revalidate it.
-    lab.publish(1, &[LIST]);
-    assert_eq!(lab.day(ROOT).await, Some(1));
-    put(ROOT, 2, BUSY);
+    lab.publish(1, &[PACKAGES_PATH]);
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1));
+    put(RELEASE_PATH, 2, BUSY);
     for range in ["bytes=2-", "bytes=2000-"] {
-        assert_eq!(lab.respond(ROOT, RANGE, range).await, (200, Some(1)), "{range}");
+        assert_eq!(lab.respond(RELEASE_PATH, RANGE, range).await, (200, Some(1)), "{range}");
     }
 }

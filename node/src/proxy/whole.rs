@@ -9,7 +9,7 @@ use http::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, IF_MATCH, IF_MODIFIED_SINCE, IF_NONE_MATCH, IF_RANGE, IF_UNMODIFIED_SINCE, RANGE,
 };
 
-use super::{ClientRequest, Content, Proxy, ProxyResponse, StoredContent};
+use super::{ClientRequest, Proxy, ProxyResponse, ResponseContent, StoredContent};
 use crate::fault::{Cause, Fault};
 use crate::fetch::Download;
 use crate::telemetry::Outcome;
@@ -31,19 +31,19 @@ impl Proxy {
     /// # Errors
     /// Returns `Limit` if the content is longer than `max` bytes. Returns `Corrupt` if the cached object is damaged;
     /// the object is then removed, so that a second attempt downloads it again.
-    pub(crate) async fn read_whole(&self, content: &mut Content, max: u64) -> Result<Vec<Bytes>, Fault> {
+    pub(crate) async fn read_whole(&self, content: &mut ResponseContent, max: u64) -> Result<Vec<Bytes>, Fault> {
         let (mut chunks, mut at) = (Vec::new(), 0);
         loop {
             let chunk = match content {
-                Content::Text(text) => (at < text.len() as u64).then(|| text.clone()),
-                Content::Stored(StoredContent { entry, blob }, _) if at < blob.len() => {
-                    let chunk = blob.bytes(at..blob.len()).await;
-                    Some(chunk.inspect_err(|fault| _ = self.handles().store.drop_damaged(entry, fault))?)
+                ResponseContent::Text(text) => (at < text.len() as u64).then(|| text.clone()),
+                ResponseContent::Stored(StoredContent { entry, blob }, _) if at < blob.len() => {
+                    let chunk = blob.read_bytes(at..blob.len()).await;
+                    Some(chunk.inspect_err(|fault| _ = self.services().store.drop_damaged(entry, fault))?)
                 }
-                Content::Stored(..) | Content::Empty => None,
-                Content::Growing(reader, _) => reader.next_in_memory(at..max + 1).await?,
-                Content::Passed(body) => body.chunk().await?,
-                Content::Live(_) => return Err(Fault::internal("a live stream cannot be read to its end")),
+                ResponseContent::Stored(..) | ResponseContent::Empty => None,
+                ResponseContent::Partial(reader, _) => reader.next_in_memory(at..max + 1).await?,
+                ResponseContent::PassedThrough(body) => body.next_chunk().await?,
+                ResponseContent::Live(_) => return Err(Fault::internal("a live stream cannot be read to its end")),
             };
             let Some(chunk) = chunk else { return Ok(chunks) };
             at += chunk.len() as u64;
@@ -59,11 +59,11 @@ impl Proxy {
     ///
     /// # Errors
     /// See `read_whole`.
-    pub(crate) async fn buffer(&self, reply: &mut ProxyResponse, max: u64) -> Result<Bytes, Fault> {
+    pub(crate) async fn buffer_body(&self, reply: &mut ProxyResponse, max: u64) -> Result<Bytes, Fault> {
         let bytes = Bytes::from(self.read_whole(&mut reply.content, max).await?.concat());
         reply.headers.remove(ACCEPT_RANGES);
         reply.headers.insert(CONTENT_LENGTH, bytes.len().into());
-        reply.content = Content::Text(bytes.clone());
+        reply.content = ResponseContent::Text(bytes.clone());
         Ok(bytes)
     }
 
@@ -71,7 +71,7 @@ impl Proxy {
     ///
     /// # Errors
     /// See `read_whole`.
-    pub(crate) async fn buffered_reply(
+    pub(crate) async fn buffered_response(
         &self,
         request: &ClientRequest,
         download: &Arc<Download>,
@@ -79,7 +79,7 @@ impl Proxy {
         max: u64,
     ) -> Result<ProxyResponse, Fault> {
         let mut reply = self.partial_object_response(&request.for_whole_content(), download, outcome);
-        self.buffer(&mut reply, max).await?;
+        self.buffer_body(&mut reply, max).await?;
         Ok(reply)
     }
 }

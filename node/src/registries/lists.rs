@@ -9,7 +9,7 @@ use crate::content::Url;
 use crate::family::classify;
 use crate::fault::Fault;
 use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
-use crate::upstream::resolve;
+use crate::upstream::resolve_reference;
 
 /// Returns one page of a list.
 pub(super) async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
@@ -28,7 +28,7 @@ pub(super) async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyR
 fn rewrite_links(header: &HeaderValue, base: &Url) -> Option<HeaderValue> {
     let rewrite = |part: &str| {
         let (before, target) = part.strip_suffix('>')?.rsplit_once('<')?;
-        Some(format!("{before}<{}>", at_node(&resolve(base, target)?)?))
+        Some(format!("{before}<{}>", at_node(&resolve_reference(base, target)?)?))
     };
     let parts = header.to_str().ok()?.split_inclusive('>');
     parts.map(|part| rewrite(part).unwrap_or_else(|| part.to_owned())).collect::<String>().try_into().ok()

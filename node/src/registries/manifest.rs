@@ -25,7 +25,7 @@ async fn read_and_verify(proxy: &Proxy, request: &ClientRequest, digest: &Digest
     if reply.status != StatusCode::OK {
         return Ok(reply);
     }
-    let bytes = proxy.buffer(&mut reply, RegistryPath::MANIFEST_MAX).await?;
+    let bytes = proxy.buffer_body(&mut reply, RegistryPath::MANIFEST_MAX).await?;
     let got = digest_of(digest.algorithm(), &bytes);
     if got.as_ref() != Some(digest) {
         let (host, expected) = (request.url.host().into(), digest.to_string().into());

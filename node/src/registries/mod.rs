@@ -19,12 +19,12 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode};
 pub use name::RegistryRequest;
 
 use crate::content::{Digest, Url};
-use crate::family::{Kind, RegistryPath};
-use crate::proxy::{ClientRequest, Content, Proxy, ProxyResponse};
+use crate::family::{RegistryPath, ResourceKind};
+use crate::proxy::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
 use crate::telemetry::Outcome;
-use crate::upstream::registry;
+use crate::upstream::registry_key;
 
-const DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+const DIGEST_HEADER: HeaderName = HeaderName::from_static("docker-content-digest");
 
 /// Returns the response to the API version check, `GET /v2/`.
 pub fn version_check_response() -> ProxyResponse {
@@ -49,23 +49,24 @@ pub async fn handle(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
     }
     let url = request.url.clone();
     let content = RegistryPath::parse(url.path());
-    let (kind, digest) = (content.map_or(Kind::List, |content| content.kind), content.and_then(|it| it.digest()));
-    if kind == Kind::Manifest {
+    let (kind, digest) =
+        (content.map_or(ResourceKind::List, |content| content.kind), content.and_then(|it| it.digest()));
+    if kind == ResourceKind::Manifest {
         share_rate_limit(proxy, &url);
     }
     let answered = match (kind, &digest) {
-        (Kind::Manifest, Some(digest)) => manifest::get(proxy, &request, digest).await,
-        (Kind::Manifest, None) => tags::manifest(proxy, &request).await,
-        (Kind::Blob, _) => Ok(proxy.handle(request, None).await),
-        (Kind::List, _) => lists::get(proxy, &request).await,
+        (ResourceKind::Manifest, Some(digest)) => manifest::get(proxy, &request, digest).await,
+        (ResourceKind::Manifest, None) => tags::serve_manifest(proxy, &request).await,
+        (ResourceKind::Blob, _) => Ok(proxy.handle(request, None).await),
+        (ResourceKind::List, _) => lists::get(proxy, &request).await,
     };
     let mut reply = answered.unwrap_or_else(|fault| proxy.error_response(&fault, &url));
     if is_usable(reply.status) {
-        reply.headers.extend(digest.and_then(|digest| named(&digest)));
+        reply.headers.extend(digest.and_then(|digest| digest_header(&digest)));
         return reply;
     }
     share_rate_limit(proxy, &url);
-    if kind == Kind::Blob && reply.status == StatusCode::TOO_MANY_REQUESTS {
+    if kind == ResourceKind::Blob && reply.status == StatusCode::TOO_MANY_REQUESTS {
         return rate_limited(&url, &reply);
     }
     not_found(&url, reply)
@@ -81,7 +82,7 @@ fn rate_limited(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
 
 /// Synchronises a registry's rate limit backoff with the other nodes, because they share one public address.
 fn share_rate_limit(proxy: &Proxy, url: &Url) {
-    let (upstreams, site, registry) = (&proxy.handles().upstreams, &proxy.handles().site, registry(url));
+    let (upstreams, site, registry) = (&proxy.services().upstreams, &proxy.services().site, registry_key(url));
     let (here, elsewhere) = (upstreams.remaining_backoff(url), site.remaining_backoff(&registry));
     match here.cmp(&elsewhere) {
         Ordering::Less => upstreams.back_off(url, elsewhere),
@@ -95,8 +96,8 @@ fn is_usable(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200 | 206 | 304 | 412 | 416)
 }
 
-fn named(digest: &Digest) -> Option<(HeaderName, HeaderValue)> {
-    Some((DIGEST, HeaderValue::try_from(digest.to_string()).ok()?))
+fn digest_header(digest: &Digest) -> Option<(HeaderName, HeaderValue)> {
+    Some((DIGEST_HEADER, HeaderValue::try_from(digest.to_string()).ok()?))
 }
 
 fn not_found(url: &Url, reply: ProxyResponse) -> ProxyResponse {
@@ -104,7 +105,9 @@ fn not_found(url: &Url, reply: ProxyResponse) -> ProxyResponse {
         // Forward the registry's own 404 unchanged.
         (404, _) => return reply,
         (401 | 403, _) => format!("{} requires an account for this request", url.authority()),
-        (_, Content::Text(text)) => String::from_utf8_lossy(text).split_whitespace().collect::<Vec<_>>().join(" "),
+        (_, ResponseContent::Text(text)) => {
+            String::from_utf8_lossy(text).split_whitespace().collect::<Vec<_>>().join(" ")
+        }
         (status, _) => format!("{} responded with {status}", url.authority()),
     };
     error_response(StatusCode::NOT_FOUND, "NAME_UNKNOWN", &why)

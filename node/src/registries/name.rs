@@ -3,11 +3,11 @@
 use percent_encoding::percent_decode_str;
 
 use crate::content::Url;
-use crate::family::{Kind, RegistryPath};
+use crate::family::{RegistryPath, ResourceKind};
 
-/// The names of Docker Hub in image references. They are only aliases; content is fetched from `HUB_SERVER`.
-const HUB: [&str; 2] = [concat!("docker", ".io"), concat!("index.docker", ".io")];
-const HUB_SERVER: &str = concat!("registry-1.docker", ".io");
+/// The names of Docker Hub in image references. They are only aliases; content is fetched from `DOCKER_HUB_SERVER`.
+const DOCKER_HUB: [&str; 2] = [concat!("docker", ".io"), concat!("index.docker", ".io")];
+const DOCKER_HUB_SERVER: &str = concat!("registry-1.docker", ".io");
 
 /// The resource that a request under `/v2/` addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl RegistryRequest {
     /// Parses a path and query. containerd and Docker name the registry with `?ns=REGISTRY`, which takes precedence.
     /// podman is configured to put the registry into the path, before the repository. The default is Docker Hub, where
     /// the first component of a name never looks like a host name.
-    pub fn read(path_and_query: &str) -> Option<Self> {
+    pub fn parse(path_and_query: &str) -> Option<Self> {
         let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
         if matches!(path, "/v2" | "/v2/") {
             return Some(Self::VersionCheck);
@@ -38,16 +38,17 @@ impl RegistryRequest {
             Some(registry) if is_host && registry == server_of(first) => (registry, below),
             Some(registry) => (registry, rest),
             None if is_host => (server_of(first), below),
-            None => (HUB_SERVER, rest),
+            None => (DOCKER_HUB_SERVER, rest),
         };
         // Docker Hub's official images are named without their `library/` namespace.
-        let dir = if registry == HUB_SERVER && RegistryPath::parse(&format!("/v2/{rest}"))?.lacks_namespace() {
+        let dir = if registry == DOCKER_HUB_SERVER && RegistryPath::parse(&format!("/v2/{rest}"))?.lacks_namespace() {
             "library/"
         } else {
             ""
         };
         // Only lists have parameters, for paging and filtering.
-        let is_kept = |parameter: &&str| kind == Kind::List && !parameter.is_empty() && !parameter.starts_with("ns=");
+        let is_kept =
+            |parameter: &&str| kind == ResourceKind::List && !parameter.is_empty() && !parameter.starts_with("ns=");
         let query = query.split('&').filter(is_kept).collect::<Vec<_>>().join("&");
         let separator = if query.is_empty() { "" } else { "?" };
         let url = Url::from_parts(true, registry, &format!("/v2/{dir}{rest}{separator}{query}")).ok()?;
@@ -57,7 +58,7 @@ impl RegistryRequest {
 
 /// Returns the host that serves a registry.
 fn server_of(registry: &str) -> &str {
-    if HUB.contains(&registry) { HUB_SERVER } else { registry }
+    if DOCKER_HUB.contains(&registry) { DOCKER_HUB_SERVER } else { registry }
 }
 
 /// Returns the path and query with which a client requests a registry's URL from a node, or `None` for any other URL.
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     fn assert_reads(path: &str, url: &str) {
-        assert_eq!(RegistryRequest::read(path), Some(RegistryRequest::Content(Url::parse(url).unwrap())), "{path}");
+        assert_eq!(RegistryRequest::parse(path), Some(RegistryRequest::Content(Url::parse(url).unwrap())), "{path}");
     }
 
     #[test]
@@ -92,14 +93,14 @@ mod tests {
 
     #[test]
     fn registry_is_parsed_from_every_client_form() {
-        let hub = format!("https://{HUB_SERVER}/v2/library/a/manifests/latest");
+        let hub = format!("https://{DOCKER_HUB_SERVER}/v2/library/a/manifests/latest");
         let other = "https://registry.example.org/v2/team/a/blobs/sha256:0";
         for (path, url) in [
             ("/v2/library/a/manifests/latest".to_owned(), &*hub),
             ("/v2/a/manifests/latest".into(), &hub),
-            (format!("/v2/library/a/manifests/latest?ns={}", HUB[0]), &hub),
-            (format!("/v2/{}/library/a/manifests/latest", HUB[0]), &hub),
-            (format!("/v2/{}/a/manifests/latest", HUB[1]), &hub),
+            (format!("/v2/library/a/manifests/latest?ns={}", DOCKER_HUB[0]), &hub),
+            (format!("/v2/{}/library/a/manifests/latest", DOCKER_HUB[0]), &hub),
+            (format!("/v2/{}/a/manifests/latest", DOCKER_HUB[1]), &hub),
             ("/v2/registry.example.org/team/a/blobs/sha256:0".into(), other),
             ("/v2/team/a/blobs/sha256:0?x=1&ns=registry.example.org".into(), other),
             ("/v2/lab/a/tags/list?ns=127.0.0.1%3A5000".into(), "https://127.0.0.1:5000/v2/lab/a/tags/list"),
@@ -107,7 +108,7 @@ mod tests {
         ] {
             assert_reads(&path, url);
         }
-        assert_eq!(RegistryRequest::read("/v2/"), Some(RegistryRequest::VersionCheck));
+        assert_eq!(RegistryRequest::parse("/v2/"), Some(RegistryRequest::VersionCheck));
         for none in [
             "/v2/a",
             "/v2/pool/a_1_amd64.deb",
@@ -117,7 +118,7 @@ mod tests {
             "/v2/a/manifests/latest?ns=user@host",
             "/v2/a/manifests/latest?ns=a%00b",
         ] {
-            assert_eq!(RegistryRequest::read(none), None, "{none}");
+            assert_eq!(RegistryRequest::parse(none), None, "{none}");
         }
     }
 }

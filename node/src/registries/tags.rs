@@ -9,12 +9,12 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Method, StatusCode};
 
-use super::{DIGEST, manifest, named};
+use super::{DIGEST_HEADER, digest_header, manifest};
 use crate::content::{Digest, Url};
 use crate::family::{Class, ExpectedContent, RegistryPath, VersionSelector, classify};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{FetchRequest, node_request_headers};
-use crate::proxy::{ClientRequest, Content, DerivedEntry, Proxy, ProxyResponse};
+use crate::proxy::{ClientRequest, DerivedEntry, Proxy, ProxyResponse, ResponseContent};
 use crate::repository::ResolvedUrl;
 use crate::store::{Entry, Head};
 use crate::telemetry::Outcome;
@@ -24,23 +24,23 @@ use crate::upstream::{Request, UpstreamResponse};
 const SERVE_LAST_AFTER: Duration = Duration::from_secs(5);
 
 /// Serves the manifest that a tag currently points to.
-pub(super) async fn manifest(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
+pub(super) async fn serve_manifest(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
     if request.headers.contains_key(AUTHORIZATION) {
         return Ok(proxy.handle(request.clone(), None).await);
     }
-    let last = LastManifest::of(&request.url)?;
-    let known = last.find(proxy).await;
-    let digest = match resolve_tag(proxy, request, known.is_some()).await {
+    let last = LastManifest::for_tag(&request.url)?;
+    let cached = last.find(proxy).await;
+    let digest = match resolve_tag(proxy, request, cached.is_some()).await {
         Ok(response) if response.status == StatusCode::OK => match digest_in(&response) {
             Some(digest) => digest,
             // Some old registries do not send `Docker-Content-Digest`.
             None => return proxy.pass_through_unshared(request, &classify(&request.url).expected_content()).await,
         },
         Ok(response) if !is_inconclusive(response.status) => {
-            last.forget(proxy).await;
+            last.remove(proxy).await;
             // This is a response to HEAD, so the body that `Content-Length` announces is missing.
             let mut reply =
-                ProxyResponse { content: Content::Text(Bytes::new()), ..proxy.pass_through_response(response) };
+                ProxyResponse { content: ResponseContent::Text(Bytes::new()), ..proxy.pass_through_response(response) };
             reply.headers.remove(CONTENT_LENGTH);
             return Ok(reply);
         }
@@ -48,39 +48,39 @@ pub(super) async fn manifest(proxy: &Proxy, request: &ClientRequest) -> Result<P
             let status =
                 |response: UpstreamResponse| Fault::status(request.url.host(), response.status, &response.headers);
             let fault = silent.map_or_else(|fault| fault, status);
-            let known = match known {
+            let cached = match cached {
                 Some(entry) => Some((entry.head.clone(), entry.digest.clone())),
                 None => last.find_at_peers(proxy, request).await,
             };
-            let known = known.filter(|(head, _)| is_accepted(&request.headers, head));
+            let cached = cached.filter(|(head, _)| is_accepted(&request.headers, head));
             tracing::debug!(url = %request.url, %fault, "cannot revalidate the tag; using its last known digest, if any");
-            known.and_then(|(_, digest)| digest).ok_or(fault)?
+            cached.and_then(|(_, digest)| digest).ok_or(fault)?
         }
     };
-    let url = by_digest(&request.url, &digest)?;
+    let url = request_by_digest(&request.url, &digest)?;
     let request =
         ClientRequest { url: url.clone(), key: url.clone(), sources: vec![url], line: None, ..request.clone() };
     let mut reply = manifest::get(proxy, &request, &digest).await?;
-    reply.headers.extend(named(&digest));
-    last.remember(proxy, &digest).await;
+    reply.headers.extend(digest_header(&digest));
+    last.save(proxy, &digest).await;
     Ok(reply)
 }
 
 /// Sends a HEAD request for the tag. With `has_last`, fails fast if the registry is slow or down.
 async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bool) -> Result<UpstreamResponse, Fault> {
     let mut headers = node_request_headers();
-    headers.extend(proxy.handles().hops.forwarded_headers(&client_request.headers));
+    headers.extend(proxy.services().hops.forwarded_headers(&client_request.headers));
     // The digest of a tag may depend on the manifest formats that the client accepts.
     let accepted =
         client_request.headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>();
     headers
         .extend(accepted.join(", ").parse().ok().filter(|_| !accepted.is_empty()).map(|accepted| (ACCEPT, accepted)));
     let request = Request::new(Method::HEAD, client_request.url.clone(), headers);
-    let upstreams = &proxy.handles().upstreams;
+    let upstreams = &proxy.services().upstreams;
     if !has_last {
         return upstreams.fetch(request).await;
     }
-    if let Some(fault) = upstreams.down(&client_request.url) {
+    if let Some(fault) = upstreams.outage_fault(&client_request.url) {
         return Err(fault);
     }
     tokio::time::timeout(SERVE_LAST_AFTER, upstreams.fetch(request)).await.unwrap_or_else(|_| {
@@ -90,7 +90,7 @@ async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bo
 }
 
 fn digest_in(response: &UpstreamResponse) -> Option<Digest> {
-    Digest::parse(response.headers.get(DIGEST)?.to_str().ok()?)
+    Digest::parse(response.headers.get(DIGEST_HEADER)?.to_str().ok()?)
 }
 
 /// Returns whether the status is a temporary failure that says nothing about the tag.
@@ -105,7 +105,7 @@ fn is_accepted(headers: &HeaderMap, manifest: &Head) -> bool {
     accepted.peek().is_none() || accepted.any(|accepted| accepted.contains(kind) || accepted.contains("*/*"))
 }
 
-fn by_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
+fn request_by_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
     let dir = tag.path().rsplit_once('/').map_or("", |(dir, _)| dir);
     tag.with_path_and_query(&format!("{dir}/{digest}")).map_err(Fault::from)
 }
@@ -114,12 +114,12 @@ fn by_digest(tag: &Url, digest: &Digest) -> Result<Url, Fault> {
 struct LastManifest(Url);
 
 impl LastManifest {
-    fn of(tag: &Url) -> Result<Self, Fault> {
-        DerivedEntry::LastManifest.name(tag).map(Self)
+    fn for_tag(tag: &Url) -> Result<Self, Fault> {
+        DerivedEntry::LastManifest.url_for(tag).map(Self)
     }
 
     async fn find(&self, proxy: &Proxy) -> Option<Arc<Entry>> {
-        proxy.handles().store.lookup(self.0.key_hash()).await.unwrap_or_default()
+        proxy.services().store.lookup(self.0.key_hash()).await.unwrap_or_default()
     }
 
     /// Returns the headers and the digest of the manifest that a peer has cached for the tag.
@@ -127,20 +127,20 @@ impl LastManifest {
         let wanted = ExpectedContent { class: Class::ImmutableMetadata, selector: VersionSelector::Immutable };
         let fetch = FetchRequest::new(ResolvedUrl { key: self.0.clone(), sources: Vec::new() }, wanted);
         let download = proxy.fetcher.fetch_only_from_peers(&fetch).await?;
-        proxy.buffered_reply(request, &download, Outcome::Stale, RegistryPath::MANIFEST_MAX).await.ok()?;
+        proxy.buffered_response(request, &download, Outcome::Stale, RegistryPath::MANIFEST_MAX).await.ok()?;
         Some((download.plan().head.clone(), download.plan().digest.clone()))
     }
 
-    async fn remember(&self, proxy: &Proxy, digest: &Digest) {
+    async fn save(&self, proxy: &Proxy, digest: &Digest) {
         let Some(key) = digest.content_key() else { return };
-        let store = &proxy.handles().store;
+        let store = &proxy.services().store;
         let Some(manifest) = store.lookup(key).await.unwrap_or_default() else { return };
-        if self.find(proxy).await.is_none_or(|known| known.object != manifest.object) {
+        if self.find(proxy).await.is_none_or(|cached| cached.object != manifest.object) {
             store.link(&manifest, self.0.key_hash(), self.0.clone()).await;
         }
     }
 
-    async fn forget(&self, proxy: &Proxy) {
-        let _ = proxy.handles().store.remove(self.0.key_hash()).await;
+    async fn remove(&self, proxy: &Proxy) {
+        let _ = proxy.services().store.remove(self.0.key_hash()).await;
     }
 }

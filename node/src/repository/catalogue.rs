@@ -26,30 +26,30 @@ use super::list;
 use super::resolve;
 use crate::content::{Algorithm, Digest};
 use crate::family::package::{PARENT_DIR, invalid_data};
-use crate::family::{Family, Metadata, Package, Relations, relation};
+use crate::family::{Family, MetadataFormat, Package, Relations, relation};
 use crate::os::mapping::Mapping;
 
 /// The first bytes of a catalogue file. Increase the number whenever the format changes.
 const MAGIC: &[u8; 15] = b"imirror-list 3\n";
 
 /// Offset of the first record in the file.
-const HEAD: usize = MAGIC.len() + 1;
+const HEADER_LEN: usize = MAGIC.len() + 1;
 
 /// Maximum number of architectures whose packages are counted. The largest distributions have about two dozen.
 const ARCHES_MAX: usize = 256;
 
 /// Maximum number of package directories above the base URL that a catalogue records.
-const ABOVE_MAX: usize = 64;
+const PARENT_DIRS_MAX: usize = 64;
 
-const HASH: usize = 8;
-const ENTRY: usize = HASH + 8;
-const TRAILER: usize = 8 + 8 + 32;
+const PATH_HASH_LEN: usize = 8;
+const ENTRY_LEN: usize = PATH_HASH_LEN + 8;
+const TRAILER_LEN: usize = 8 + 8 + 32;
 
 /// Size of the read and write buffers, in bytes.
-const BUFFER: usize = 256 * 1024;
+const WRITE_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Bytes of a catalogue that one in-memory checksum covers. Checking a block takes about a microsecond.
-const BLOCK: usize = 1024;
+const BLOCK_BYTES: usize = 1024;
 
 type BlockChecksum = [u8; 4];
 
@@ -62,19 +62,19 @@ fn block_checksum(block: &[u8]) -> BlockChecksum {
 #[derive(Debug)]
 pub struct Catalogue {
     family: Family,
-    metadata: &'static dyn Metadata,
+    metadata: &'static dyn MetadataFormat,
     mapping: Arc<Mapping>,
     index: usize,
     count: usize,
     arches: BTreeMap<String, u32>,
-    above: BTreeSet<String>,
+    parent_dirs: BTreeSet<String>,
     /// A short checksum of each block, taken on opening. It detects damage that occurs while the file is in use.
     blocks: Vec<BlockChecksum>,
     is_damaged: AtomicBool,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Record<'r> {
+struct PackageRecord<'r> {
     path: &'r str,
     name: &'r str,
     version: &'r str,
@@ -101,18 +101,18 @@ impl Catalogue {
     ///
     /// # Errors
     /// Fails if the package index is malformed or the file cannot be written. No new file is left behind.
-    pub fn write(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
-        let (new, count) = Self::prepare(family, list, path)?;
+    pub fn write(family: Family, package_index: impl Read, path: &Path) -> io::Result<u64> {
+        let (new, count) = Self::write_temporary(family, package_index, path)?;
         std::fs::rename(&new, path).inspect_err(|_| drop(std::fs::remove_file(&new)))?;
         Ok(count)
     }
 
     /// Works like [`Self::write`], but writes to a temporary file next to `path`. The caller must rename that file.
-    pub fn prepare(family: Family, list: impl Read, path: &Path) -> io::Result<(PathBuf, u64)> {
+    pub fn write_temporary(family: Family, package_index: impl Read, path: &Path) -> io::Result<(PathBuf, u64)> {
         // The temporary name must be unique, because two mirrors can deliver the same package index at the same time.
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
-        let new = path.with_extension(format!("{}.new", NUMBER.fetch_add(1, Ordering::Relaxed)));
-        match write_to(family, list, &new) {
+        static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let new = path.with_extension(format!("{}.new", NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed)));
+        match write_to(family, package_index, &new) {
             Ok(count) => Ok((new, count)),
             Err(error) => {
                 let _ = std::fs::remove_file(&new);
@@ -130,26 +130,36 @@ impl Catalogue {
             || io::Error::new(io::ErrorKind::InvalidData, "the catalogue is damaged or has an unsupported version");
         let file = File::open(path)?;
         let len = file.metadata()?.len();
-        let hashed = len.checked_sub(TRAILER as u64).ok_or_else(torn)?;
+        let hashed = len.checked_sub(TRAILER_LEN as u64).ok_or_else(torn)?;
         let mut hasher = blake3::Hasher::new();
-        io::copy(&mut BufReader::with_capacity(BUFFER, &file).take(hashed), &mut hasher)?;
+        io::copy(&mut BufReader::with_capacity(WRITE_BUFFER_BYTES, &file).take(hashed), &mut hasher)?;
         let mapping = Mapping::new_or_copy(file, len)?;
         let trailer = usize::try_from(hashed).map_err(io::Error::other)?;
-        let head = mapping.read(0..HEAD.min(trailer))?;
+        let head = mapping.read(0..HEADER_LEN.min(trailer))?;
         let letter = head.strip_prefix(MAGIC).and_then(|letter| letter.first()).ok_or_else(torn)?;
         let of_family = |family: &Family| Some((*family, family.metadata().filter(|it| it.format_tag() == *letter)?));
         let (family, metadata) = Family::ALL.iter().find_map(of_family).ok_or_else(torn)?;
-        let (numbers, hash) = mapping.read(trailer..trailer + TRAILER)?.split_at(16);
+        let (numbers, hash) = mapping.read(trailer..trailer + TRAILER_LEN)?.split_at(16);
         let number =
             |at: usize| usize::try_from(u64::from_le_bytes(numbers[at..at + 8].try_into().unwrap_or_default()));
         let (Ok(count), Ok(index), true) = (number(0), number(8), hasher.finalize().as_bytes() == hash) else {
             return Err(torn());
         };
-        let arches = count.checked_mul(ENTRY).and_then(|len| index.checked_add(len)).ok_or_else(torn)?;
+        let arches = count.checked_mul(ENTRY_LEN).and_then(|len| index.checked_add(len)).ok_or_else(torn)?;
         let (arches, above) = postcard::take_from_bytes(mapping.read(arches..trailer)?).map_err(|_| torn())?;
         let above = postcard::from_bytes(above).unwrap_or_default();
-        let blocks = mapping.read(0..index)?.chunks(BLOCK).map(block_checksum).collect();
-        Ok(Self { family, metadata, mapping, index, count, arches, above, blocks, is_damaged: AtomicBool::new(false) })
+        let blocks = mapping.read(0..index)?.chunks(BLOCK_BYTES).map(block_checksum).collect();
+        Ok(Self {
+            family,
+            metadata,
+            mapping,
+            index,
+            count,
+            arches,
+            parent_dirs: above,
+            blocks,
+            is_damaged: AtomicBool::new(false),
+        })
     }
 
     /// Returns whether a read has failed since the catalogue was opened. A damaged catalogue must be rebuilt.
@@ -162,7 +172,7 @@ impl Catalogue {
     }
 
     /// Returns the package family's rules for comparing versions and parsing dependencies.
-    pub fn metadata(&self) -> &'static dyn Metadata {
+    pub fn metadata(&self) -> &'static dyn MetadataFormat {
         self.metadata
     }
 
@@ -182,30 +192,30 @@ impl Catalogue {
 
     /// Returns the directories above the base URL that contain packages, as relative paths such as `../../pool/`.
     pub fn parent_dirs(&self) -> &BTreeSet<String> {
-        &self.above
+        &self.parent_dirs
     }
 
     /// Returns a summary of the package at `index` without allocating. See also [`Self::package`].
     pub fn summary(&self, index: usize) -> Option<PackageSummary<'_>> {
-        let record = self.raw(self.offset(index)?)?;
+        let record = self.raw_record(self.offset(index)?)?;
         Some(PackageSummary { path: record.path, version: record.version, arch: record.arch })
     }
 
     /// Returns the size of the catalogue file in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         self.mapping.len()
     }
 
     /// Looks up a package by its path relative to the repository's base URL.
     pub fn by_path(&self, path: &str) -> Option<Package> {
-        let wanted = hash(path);
-        let mut at = partition(self.count, |i| self.entry(i).is_some_and(|(hash, _)| hash < wanted));
+        let wanted = path_hash(path);
+        let mut at = partition_point(self.count, |i| self.entry(i).is_some_and(|(hash, _)| hash < wanted));
         while at < self.count {
             let (hash, offset) = self.entry(at)?;
             if hash != wanted {
                 return None;
             }
-            if let Some(package) = self.record(offset).filter(|package| package.path == path) {
+            if let Some(package) = self.package_at(offset).filter(|package| package.path == path) {
                 return Some(package);
             }
             at += 1;
@@ -215,26 +225,26 @@ impl Catalogue {
 
     /// Returns the package at `index`. The index is only valid for this catalogue.
     pub fn package(&self, index: usize) -> Option<Package> {
-        self.record(self.offset(index)?)
+        self.package_at(self.offset(index)?)
     }
 
     /// Returns the package at `index` with its dependencies parsed. Recommended packages become optional dependencies.
-    pub fn needs(&self, index: usize) -> Option<resolve::Package<'_>> {
-        let record = self.raw(self.offset(index)?)?;
-        let recommended = relation::needs(self.metadata, record.recommends).into_iter();
+    pub fn package_relations(&self, index: usize) -> Option<resolve::Package<'_>> {
+        let record = self.raw_record(self.offset(index)?)?;
+        let recommended = relation::parse_dependencies(self.metadata, record.recommends).into_iter();
         let recommended = recommended.map(|need| relation::Dependency { is_optional: true, ..need });
         Some(resolve::Package {
             name: record.name,
             version: record.version,
             arch: record.arch,
-            provides: relation::provided(self.metadata, record.provides),
-            needs: relation::needs(self.metadata, record.needs).into_iter().chain(recommended).collect(),
+            provides: relation::parse_provides(self.metadata, record.provides),
+            needs: relation::parse_dependencies(self.metadata, record.needs).into_iter().chain(recommended).collect(),
         })
     }
 
-    fn entry(&self, index: usize) -> Option<([u8; HASH], usize)> {
-        let at = self.index + index * ENTRY;
-        let (hash, offset) = self.part(at..at + ENTRY)?.split_at(HASH);
+    fn entry(&self, index: usize) -> Option<([u8; PATH_HASH_LEN], usize)> {
+        let at = self.index + index * ENTRY_LEN;
+        let (hash, offset) = self.verified_bytes(at..at + ENTRY_LEN)?.split_at(PATH_HASH_LEN);
         Some((hash.try_into().ok()?, usize::try_from(u64::from_le_bytes(offset.try_into().ok()?)).ok()?))
     }
 
@@ -242,14 +252,14 @@ impl Catalogue {
         (index < self.count).then(|| self.entry(index))?.map(|(_, offset)| offset)
     }
 
-    fn raw(&self, offset: usize) -> Option<Record<'_>> {
-        postcard::from_bytes(self.part(self.record_range(offset)?)?).ok()
+    fn raw_record(&self, offset: usize) -> Option<PackageRecord<'_>> {
+        postcard::from_bytes(self.verified_bytes(self.record_range(offset)?)?).ok()
     }
 
     /// Returns the position of the record at `offset`, without its length prefix.
     fn record_range(&self, offset: usize) -> Option<Range<usize>> {
         let from = offset.checked_add(4)?;
-        let length = u32::from_le_bytes(self.part(offset..from)?.try_into().ok()?);
+        let length = u32::from_le_bytes(self.verified_bytes(offset..from)?.try_into().ok()?);
         Some(from..from.checked_add(usize::try_from(length).ok()?)?)
     }
 
@@ -257,11 +267,11 @@ impl Catalogue {
     /// A flipped bit in a digest would make the node reject the correct package.
     fn is_intact(&self, offset: usize) -> bool {
         let matches = |block: usize| {
-            let bytes = self.part(block * BLOCK..self.index.min((block + 1) * BLOCK));
+            let bytes = self.verified_bytes(block * BLOCK_BYTES..self.index.min((block + 1) * BLOCK_BYTES));
             bytes.is_some_and(|bytes| self.blocks.get(block) == Some(&block_checksum(bytes)))
         };
         let range = self.record_range(offset).filter(|range| range.end <= self.index);
-        let is_intact = range.is_some_and(|range| (offset / BLOCK..range.end.div_ceil(BLOCK)).all(matches));
+        let is_intact = range.is_some_and(|range| (offset / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES)).all(matches));
         if !is_intact {
             self.is_damaged.store(true, Ordering::Relaxed);
         }
@@ -270,13 +280,13 @@ impl Catalogue {
 
     /// Reads a range of the file. The checksum was verified on opening, so a failure indicates a disk error and marks
     /// the catalogue as damaged.
-    fn part(&self, range: Range<usize>) -> Option<&[u8]> {
+    fn verified_bytes(&self, range: Range<usize>) -> Option<&[u8]> {
         let part = self.mapping.read(range);
         part.inspect_err(|_| self.is_damaged.store(true, Ordering::Relaxed)).ok()
     }
 
-    fn record(&self, offset: usize) -> Option<Package> {
-        let record = self.raw(offset).filter(|_| self.is_intact(offset))?;
+    fn package_at(&self, offset: usize) -> Option<Package> {
+        let record = self.raw_record(offset).filter(|_| self.is_intact(offset))?;
         Some(Package {
             path: record.path.to_owned(),
             name: record.name.to_owned(),
@@ -309,19 +319,19 @@ impl<'c> CatalogueSet<'c> {
     }
 }
 
-impl resolve::Packages for CatalogueSet<'_> {
+impl resolve::PackageSet for CatalogueSet<'_> {
     fn count(&self) -> usize {
         self.0.iter().map(|catalogue| catalogue.len()).sum()
     }
 
     fn package(&self, index: usize) -> Option<resolve::Package<'_>> {
         let (catalogue, index) = self.find(index)?;
-        catalogue.needs(index)
+        catalogue.package_relations(index)
     }
 }
 
 /// Uses binary search to find the first index below `count` for which `before` is false.
-fn partition(count: usize, before: impl Fn(usize) -> bool) -> usize {
+fn partition_point(count: usize, before: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high) = (0, count);
     while low < high {
         let middle = low + (high - low) / 2;
@@ -330,9 +340,9 @@ fn partition(count: usize, before: impl Fn(usize) -> bool) -> usize {
     low
 }
 
-fn hash(path: &str) -> [u8; HASH] {
-    let mut first = [0; HASH];
-    first.copy_from_slice(&blake3::hash(path.as_bytes()).as_bytes()[..HASH]);
+fn path_hash(path: &str) -> [u8; PATH_HASH_LEN] {
+    let mut first = [0; PATH_HASH_LEN];
+    first.copy_from_slice(&blake3::hash(path.as_bytes()).as_bytes()[..PATH_HASH_LEN]);
     first
 }
 
@@ -344,18 +354,18 @@ fn parent_dir_prefix(path: &str) -> Option<String> {
     (up > 0).then(|| path[..up + down].to_owned())
 }
 
-fn write_to(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
+fn write_to(family: Family, package_index: impl Read, path: &Path) -> io::Result<u64> {
     let metadata = family.metadata().ok_or_else(|| invalid_data("this repository type has no package indexes"))?;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
-    let mut out = BufWriter::with_capacity(BUFFER, &mut file);
+    let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, &mut file);
     out.write_all(MAGIC)?;
     out.write_all(&[metadata.format_tag()])?;
-    let mut at = HEAD as u64;
+    let mut at = HEADER_LEN as u64;
     let mut index = Vec::new();
     let mut arches: BTreeMap<String, u32> = BTreeMap::new();
     let mut above = BTreeSet::new();
-    list::read(metadata, list, |package| {
-        let record = Record {
+    list::read_package_index(metadata, package_index, |package| {
+        let record = PackageRecord {
             path: &package.path,
             name: &package.name,
             version: &package.version,
@@ -370,11 +380,11 @@ fn write_to(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
         let length = u32::try_from(record.len()).map_err(io::Error::other)?;
         out.write_all(&length.to_le_bytes())?;
         out.write_all(&record)?;
-        index.push((hash(&package.path), at));
+        index.push((path_hash(&package.path), at));
         if arches.len() < ARCHES_MAX || arches.contains_key(&package.arch) {
             *arches.entry(package.arch).or_default() += 1;
         }
-        if above.len() < ABOVE_MAX {
+        if above.len() < PARENT_DIRS_MAX {
             above.extend(parent_dir_prefix(&package.path));
         }
         at += 4 + u64::from(length);
@@ -395,7 +405,7 @@ fn write_to(family: Family, list: impl Read, path: &Path) -> io::Result<u64> {
     let hashed = file.seek(SeekFrom::End(0))? - 16;
     file.seek(SeekFrom::Start(0))?;
     let mut hasher = blake3::Hasher::new();
-    io::copy(&mut BufReader::with_capacity(BUFFER, &mut file).take(hashed), &mut hasher)?;
+    io::copy(&mut BufReader::with_capacity(WRITE_BUFFER_BYTES, &mut file).take(hashed), &mut hasher)?;
     file.seek(SeekFrom::End(0))?;
     file.write_all(hasher.finalize().as_bytes())?;
     file.sync_data()?;
@@ -438,7 +448,7 @@ mod tests {
     #[test]
     fn dependencies_resolve_across_catalogues() {
         let dir = tempfile::tempdir().unwrap();
-        let list = |name: &str, text: &str| {
+        let package_index = |name: &str, text: &str| {
             let path = dir.path().join(name);
             let paragraph = |line: &str| {
                 let (package, relations) = line.split_once(';').unwrap();
@@ -451,16 +461,18 @@ mod tests {
             Catalogue::write(Family::Deb, text.as_bytes(), &path).unwrap();
             Catalogue::open(&path).unwrap()
         };
-        let one = list("one", "vlc;Depends: vlc-bin, libc (>= 2)\nother;\n");
-        let two =
-            list("two", "vlc-bin;Recommends: codecs, gone\nglibc;Provides: libc (= 2.1)\ncodecs;Pre-Depends: dpkg\n");
+        let one = package_index("one", "vlc;Depends: vlc-bin, libc (>= 2)\nother;\n");
+        let two = package_index(
+            "two",
+            "vlc-bin;Recommends: codecs, gone\nglibc;Provides: libc (= 2.1)\ncodecs;Pre-Depends: dpkg\n",
+        );
         let stock = CatalogueSet(vec![&one, &two]);
         let resolution = resolve::resolve(&stock, one.metadata(), None, &["vlc"]);
         let package =
             |index: &usize| stock.find(*index).and_then(|(catalogue, index)| catalogue.package(index)).unwrap();
         let paths: Vec<String> = resolution.packages.iter().map(|index| package(index).path).collect();
         assert_eq!(paths, ["vlc.deb", "vlc-bin.deb", "glibc.deb", "codecs.deb"]);
-        let missing: Vec<&str> = resolution.missing.iter().map(|missing| &*missing.what).collect();
+        let missing: Vec<&str> = resolution.missing.iter().map(|missing| &*missing.dependency).collect();
         assert_eq!(missing, ["dpkg"]);
         assert_eq!((one.family(), stock.find(5).is_none()), (Family::Deb, true));
     }
@@ -492,7 +504,7 @@ mod tests {
             File::options().write(true).open(&path).unwrap().set_len(left).unwrap();
             let found = (0..1000).filter(|i| catalogue.by_path(&format!("pool/p/p{i}_{i}-1_amd64.deb")).is_some());
             assert!(found.count() < 1000 && catalogue.is_damaged(), "{left}");
-            let _ = (0..1000).filter_map(|i| catalogue.needs(i).map(|_| catalogue.summary(i))).count();
+            let _ = (0..1000).filter_map(|i| catalogue.package_relations(i).map(|_| catalogue.summary(i))).count();
         }
     }
 
@@ -506,7 +518,7 @@ mod tests {
             std::fs::write(&path, &right[..end]).unwrap();
             assert!(Catalogue::open(&path).is_err(), "{end}");
         }
-        for at in [0, 20, right.len() - TRAILER, right.len() - 40, right.len() - 1] {
+        for at in [0, 20, right.len() - TRAILER_LEN, right.len() - 40, right.len() - 1] {
             let mut tampered = right.clone();
             tampered[at] ^= 1;
             std::fs::write(&path, &tampered).unwrap();

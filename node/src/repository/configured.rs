@@ -17,7 +17,7 @@ use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
 /// Maximum number of repositories registered through clients' mirror lists. The least recently used is evicted first.
-const LISTED_MAX: usize = 256;
+const MIRROR_LISTS_MAX: usize = 256;
 
 /// All repositories whose mirrors are known.
 #[derive(Debug, Default)]
@@ -32,23 +32,23 @@ pub struct KnownRepositories {
 #[derive(Debug)]
 pub struct Repository {
     /// The URL prefix of all cache keys of this repository. It stays the same when the mirror list changes.
-    root: Url,
+    base_url: Url,
     /// The name of the repository in the configuration.
     name: Option<String>,
     /// The URL of the mirror list or metalink.
-    list: Option<Url>,
+    mirror_list_url: Option<Url>,
     /// The keyring whose keys must have signed the top-level metadata.
     keyring: Option<PathBuf>,
     mirrors: RwLock<Mirrors>,
     /// When a client last used this repository, in milliseconds since the Unix epoch.
     used_at: AtomicU64,
     /// This lock is held while the mirror list is being fetched.
-    pub attempts: Mutex<Attempts>,
+    pub attempts: Mutex<RefreshAttempts>,
 }
 
 /// The history of attempts to fetch a mirror list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Attempts {
+pub struct RefreshAttempts {
     pub last: Option<Timestamp>,
     /// The number of consecutive failed attempts.
     pub failures: u32,
@@ -61,7 +61,7 @@ struct Mirrors {
     /// The error from the last failed attempt to fetch the mirror list.
     error: Option<Fault>,
     /// The versions of the top-level metadata that the metalink permits.
-    root: Option<Arc<metalink::Root>>,
+    repomd: Option<Arc<metalink::RepomdVersions>>,
 }
 
 impl Repository {
@@ -70,7 +70,7 @@ impl Repository {
         let bases = repo.upstreams.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         let list = repo.metalink.as_ref().map(|url| Url::parse(url)).transpose()?;
         let root = match (&list, bases.first()) {
-            (Some(list), _) => root_of(list)?,
+            (Some(list), _) => base_url_for(list)?,
             (None, Some(base)) => base.clone(),
             (None, None) => return Err(crate::content::BadUrl::Host),
         };
@@ -81,9 +81,9 @@ impl Repository {
 
     fn new(root: Url, list: Option<Url>, mirrors: Mirrors) -> Self {
         Self {
-            root,
+            base_url: root,
             name: None,
-            list,
+            mirror_list_url: list,
             keyring: None,
             mirrors: RwLock::new(mirrors),
             used_at: AtomicU64::default(),
@@ -97,32 +97,32 @@ impl Repository {
     }
 
     /// Returns the URL of the mirror list, if the repository has one.
-    pub fn list(&self) -> Option<&Url> {
-        self.list.as_ref()
+    pub fn mirror_list_url(&self) -> Option<&Url> {
+        self.mirror_list_url.as_ref()
     }
 
     /// Returns the base URLs of the current mirrors, in order of preference.
     pub fn mirrors(&self) -> Vec<Url> {
-        self.read(|mirrors| mirrors.bases.clone())
+        self.with_mirrors(|mirrors| mirrors.bases.clone())
     }
 
     /// Returns the versions of the top-level metadata that the most recent metalink permits.
-    pub fn permitted_versions(&self) -> Option<Arc<metalink::Root>> {
-        self.read(|mirrors| mirrors.root.clone())
+    pub fn permitted_versions(&self) -> Option<Arc<metalink::RepomdVersions>> {
+        self.with_mirrors(|mirrors| mirrors.repomd.clone())
     }
 
     /// Replaces the mirrors with those in `list`. An empty list is ignored.
     pub fn set_mirror_list(&self, list: MirrorList) {
         if !list.mirrors.is_empty() {
-            self.change(|mirrors| {
-                *mirrors = Mirrors { bases: list.mirrors, error: None, root: list.root.map(Arc::new) };
+            self.update_mirrors(|mirrors| {
+                *mirrors = Mirrors { bases: list.mirrors, error: None, repomd: list.repomd.map(Arc::new) };
             });
         }
     }
 
     /// Records why the mirror list could not be fetched. The previous mirrors stay in use.
     pub fn record_list_error(&self, why: Fault) {
-        self.change(|mirrors| mirrors.error = Some(why));
+        self.update_mirrors(|mirrors| mirrors.error = Some(why));
     }
 
     /// Returns when a client last used this repository.
@@ -135,34 +135,35 @@ impl Repository {
     /// # Errors
     /// Fails if no mirror is known or the path is malformed.
     pub fn resolve_path(&self, rest: &str) -> Result<ResolvedUrl, Fault> {
-        let mirrors = self.read(Mirrors::clone);
+        let mirrors = self.with_mirrors(Mirrors::clone);
         if mirrors.bases.is_empty() {
-            let list = match (&self.name, &self.list) {
+            let list = match (&self.name, &self.mirror_list_url) {
                 (Some(name), _) => format!("[repos.{name}]"),
                 (None, list) => list.as_ref().map(ToString::to_string).unwrap_or_default(),
             };
             let why = mirrors.error.map_or_else(|| "not fetched yet".to_owned(), |fault| fault.to_string());
             return Err(Fault::new(Cause::NoMirrors { list: list.into(), detail: why.into() }));
         }
-        let sources: Result<Vec<_>, _> = mirrors.bases.iter().map(|base| below(base, rest)).collect();
-        let named = sources.and_then(|sources| Ok(ResolvedUrl { key: cache_key(&below(&self.root, rest)?), sources }));
+        let sources: Result<Vec<_>, _> = mirrors.bases.iter().map(|base| join_url(base, rest)).collect();
+        let named =
+            sources.and_then(|sources| Ok(ResolvedUrl { key: cache_key(&join_url(&self.base_url, rest)?), sources }));
         named.map_err(Fault::from)
     }
 
-    fn read<T>(&self, look: impl FnOnce(&Mirrors) -> T) -> T {
+    fn with_mirrors<T>(&self, look: impl FnOnce(&Mirrors) -> T) -> T {
         look(&self.mirrors.read())
     }
 
-    fn change(&self, change: impl FnOnce(&mut Mirrors)) {
+    fn update_mirrors(&self, change: impl FnOnce(&mut Mirrors)) {
         change(&mut self.mirrors.write());
     }
 
     /// Returns the path of `url` relative to this repository or one of its mirrors, including the leading slash.
-    fn rest<'u>(&self, url: &'u Url) -> Option<&'u str> {
+    fn relative_path<'u>(&self, url: &'u Url) -> Option<&'u str> {
         let below = |base: &Url| {
             url.as_str().strip_prefix(base.as_str().trim_end_matches('/')).filter(|rest| rest.starts_with('/'))
         };
-        below(&self.root).or_else(|| self.read(|mirrors| mirrors.bases.iter().find_map(below)))
+        below(&self.base_url).or_else(|| self.with_mirrors(|mirrors| mirrors.bases.iter().find_map(below)))
     }
 }
 
@@ -187,33 +188,34 @@ impl KnownRepositories {
 
     /// Returns all repositories that use a mirror list.
     pub fn with_mirror_lists(&self) -> Vec<Arc<Repository>> {
-        let named = self.named.values().filter(|repo| repo.list.is_some()).cloned();
-        named.chain(self.listed().values().cloned()).collect()
+        let named = self.named.values().filter(|repo| repo.mirror_list_url.is_some()).cloned();
+        named.chain(self.read_listed().values().cloned()).collect()
     }
 
     /// Returns the repository for the mirror list at `list`, registering it if necessary, and marks it as used.
     ///
     /// # Errors
     /// Fails if the repository's cache keys would collide with those of another mirror list.
-    pub fn follow(&self, list: &Url, now: Timestamp) -> Result<Arc<Repository>, Fault> {
-        if let Some(repo) = self.named.values().find(|repo| repo.list.as_ref() == Some(list)) {
+    pub fn follow_mirror_list(&self, list: &Url, now: Timestamp) -> Result<Arc<Repository>, Fault> {
+        if let Some(repo) = self.named.values().find(|repo| repo.mirror_list_url.as_ref() == Some(list)) {
             return Ok(repo.clone());
         }
-        let root = root_of(list)?;
+        let root = base_url_for(list)?;
         let name = root.as_str().trim_end_matches('/').to_owned();
-        let known = self.listed().get(&name).cloned();
-        let repo = known.unwrap_or_else(|| {
+        let existing = self.read_listed().get(&name).cloned();
+        let repo = existing.unwrap_or_else(|| {
             let mut listed = self.listed.write();
-            if listed.len() >= LISTED_MAX && !listed.contains_key(&name) {
+            if listed.len() >= MIRROR_LISTS_MAX && !listed.contains_key(&name) {
                 // Prefer to evict a repository whose mirror list was never fetched successfully.
-                let worth = |repo: &Repository| (repo.read(|mirrors| !mirrors.bases.is_empty()), repo.used_at());
+                let worth =
+                    |repo: &Repository| (repo.with_mirrors(|mirrors| !mirrors.bases.is_empty()), repo.used_at());
                 let least = listed.iter().min_by_key(|(_, repo)| worth(repo)).map(|(name, _)| name.clone());
                 least.and_then(|name| listed.remove(&name));
             }
             let new = || Arc::new(Repository::new(root, Some(list.clone()), Mirrors::default()));
             listed.entry(name).or_insert_with(new).clone()
         });
-        if repo.list.as_ref() != Some(list) {
+        if repo.mirror_list_url.as_ref() != Some(list) {
             return Err(Fault::bad_request("a mirror list whose URL has `/` in place of `?` is already in use"));
         }
         repo.used_at.store(now.0, Ordering::Relaxed);
@@ -221,10 +223,12 @@ impl KnownRepositories {
     }
 
     /// Returns the repository whose metalink determines the valid versions of the `repomd.xml` at `url`.
-    pub fn for_root(&self, url: &Url) -> Option<Arc<Repository>> {
-        let base = url.as_str().strip_suffix(metalink::ROOT)?;
-        let is_it = |repo: &&Arc<Repository>| repo.list.is_some() && repo.root.as_str().trim_end_matches('/') == base;
-        self.named.values().find(is_it).cloned().or_else(|| self.listed().get(base).cloned())
+    pub fn for_base_url(&self, url: &Url) -> Option<Arc<Repository>> {
+        let base = url.as_str().strip_suffix(metalink::REPOMD_PATH)?;
+        let is_it = |repo: &&Arc<Repository>| {
+            repo.mirror_list_url.is_some() && repo.base_url.as_str().trim_end_matches('/') == base
+        };
+        self.named.values().find(is_it).cloned().or_else(|| self.read_listed().get(base).cloned())
     }
 
     /// Returns the base URLs of a configured repository's current mirrors, in order of preference.
@@ -239,15 +243,15 @@ impl KnownRepositories {
     }
 
     /// Returns the keyring of the configured repository that contains `url`, if it has one.
-    pub fn keyring(&self, url: &Url) -> Option<&Path> {
-        self.named.values().find(|repo| repo.rest(url).is_some())?.keyring.as_deref()
+    pub fn keyring_for(&self, url: &Url) -> Option<&Path> {
+        self.named.values().find(|repo| repo.relative_path(url).is_some())?.keyring.as_deref()
     }
 
     /// Returns the name of the configured repository that contains `url`.
     pub fn name_of(&self, url: &Url) -> Option<&str> {
         let base = format!("{}/", url.as_str().trim_end_matches('/'));
         let url = Url::parse(&base).ok()?;
-        self.named.iter().find(|(_, repo)| repo.rest(&url).is_some()).map(|(name, _)| name.as_str())
+        self.named.iter().find(|(_, repo)| repo.relative_path(&url).is_some()).map(|(name, _)| name.as_str())
     }
 
     /// Returns the cache key and the sources for any URL. All mirrors of a configured repository share the same keys.
@@ -255,27 +259,27 @@ impl KnownRepositories {
     /// Mirrors from a list supplied by a client are not matched here. Anyone can write such a list, and could otherwise
     /// control what other clients receive when they request a URL on one of those mirrors.
     pub fn resolve(&self, url: &Url) -> ResolvedUrl {
-        let configured = || self.named.values().find_map(|repo| repo.resolve_path(repo.rest(url)?).ok());
+        let configured = || self.named.values().find_map(|repo| repo.resolve_path(repo.relative_path(url)?).ok());
         let listed = || {
-            let (listed, text) = (self.listed(), url.as_str());
+            let (listed, text) = (self.read_listed(), url.as_str());
             let mut dirs = text.rmatch_indices('/').filter(|_| !listed.is_empty());
             dirs.find_map(|(at, _)| listed.get(&text[..at])?.resolve_path(&text[at..]).ok())
         };
         configured().or_else(listed).unwrap_or_else(|| ResolvedUrl { key: cache_key(url), sources: vec![url.clone()] })
     }
 
-    fn listed(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<Repository>>> {
+    fn read_listed(&self) -> RwLockReadGuard<'_, BTreeMap<String, Arc<Repository>>> {
         self.listed.read()
     }
 }
 
 /// Returns the cache key prefix for a repository that uses a mirror list. Mirrors change over time and differ between
 /// nodes, so the prefix is the list's own URL, with the query string turned into a directory.
-fn root_of(list: &Url) -> Result<Url, crate::content::BadUrl> {
+fn base_url_for(list: &Url) -> Result<Url, crate::content::BadUrl> {
     Url::parse(list.as_str().replacen('?', "/", 1).trim_end_matches('/'))
 }
 
-fn below(base: &Url, rest: &str) -> Result<Url, crate::content::BadUrl> {
+fn join_url(base: &Url, rest: &str) -> Result<Url, crate::content::BadUrl> {
     base.with_path_and_query(&format!("{}{rest}", base.path().trim_end_matches('/')))
 }
 
@@ -307,8 +311,8 @@ mod tests {
         Url::parse(text).unwrap()
     }
 
-    fn list(mirrors: &[&Url]) -> MirrorList {
-        MirrorList { mirrors: mirrors.iter().map(|url| (*url).clone()).collect(), root: None }
+    fn mirror_list(mirrors: &[&Url]) -> MirrorList {
+        MirrorList { mirrors: mirrors.iter().map(|url| (*url).clone()).collect(), repomd: None }
     }
 
     #[test]
@@ -317,7 +321,7 @@ mod tests {
         let repo = Repo { upstreams: vec![], metalink: Some(metalink.clone()), keyring: None };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
         let fedora = repos.with_mirror_lists().pop().unwrap();
-        assert_eq!((fedora.name(), fedora.list()), (Some("fedora"), Some(&url(&metalink))));
+        assert_eq!((fedora.name(), fedora.mirror_list_url()), (Some("fedora"), Some(&url(&metalink))));
         let label = |why: Fault| (why.label(), why.to_string());
         let (none, text) = label(repos.resolve_path("fedora", "/a").unwrap_err());
         assert_eq!((none, text.ends_with("[repos.fedora]: not fetched yet")), ("no-mirrors", true), "{text}");
@@ -325,15 +329,15 @@ mod tests {
         assert!(label(repos.resolve_path("fedora", "/a").unwrap_err()).1.ends_with("it rained"));
 
         let (one, two) = (url("http://one.example.org/f"), url("https://two.example.org/"));
-        fedora.set_mirror_list(list(&[&one, &two]));
+        fedora.set_mirror_list(mirror_list(&[&one, &two]));
         let first = repos.resolve_path("fedora", "/a?b").unwrap();
         assert_eq!(first.sources, [url("http://one.example.org/f/a?b"), url("https://two.example.org/a?b")]);
         fedora.record_list_error(Fault::internal("it rained"));
         assert_eq!(repos.resolve_path("fedora", "/a?b").unwrap(), first, "the last list stays in use");
-        fedora.set_mirror_list(list(&[]));
+        fedora.set_mirror_list(mirror_list(&[]));
         assert_eq!(repos.mirrors("fedora"), [one, two.clone()]);
 
-        fedora.set_mirror_list(list(&[&two]));
+        fedora.set_mirror_list(mirror_list(&[&two]));
         let second = repos.resolve_path("fedora", "/a?b").unwrap();
         assert_eq!((&second.key, second.sources.len()), (&first.key, 1));
         assert_eq!(repos.resolve(&url("https://two.example.org/a?b")), second);
@@ -341,40 +345,40 @@ mod tests {
         assert_eq!(repos.resolve(&url(&metalink)).key, url(&metalink));
         assert_eq!(repos.resolve(&url("http://one.example.org/f/a")).key, url("http://one.example.org/f/a"));
         // A client that uses the same metalink URL gets the configured repository.
-        assert!(Arc::ptr_eq(&repos.follow(&url(&metalink), Timestamp(1)).unwrap(), &fedora));
+        assert!(Arc::ptr_eq(&repos.follow_mirror_list(&url(&metalink), Timestamp(1)).unwrap(), &fedora));
     }
 
     #[test]
     fn client_mirror_list_does_not_affect_direct_mirror_urls() {
         let repos = KnownRepositories::default();
         let (lab, mirror) = (url("https://lists.example.org/metalink?repo=lab"), url("http://one.example.org/lab"));
-        let repo = repos.follow(&lab, Timestamp(1)).unwrap();
+        let repo = repos.follow_mirror_list(&lab, Timestamp(1)).unwrap();
         assert!(repo.resolve_path("/a").unwrap_err().to_string().contains(lab.as_str()));
-        repo.set_mirror_list(list(&[&mirror]));
+        repo.set_mirror_list(mirror_list(&[&mirror]));
         let named = repo.resolve_path("/repodata/repomd.xml").unwrap();
         assert_eq!(named.sources, [url("http://one.example.org/lab/repodata/repomd.xml")]);
         assert_eq!(repos.resolve(&named.key), named, "what is stored is found by its key");
-        assert!(Arc::ptr_eq(&repos.for_root(&named.key).unwrap(), &repo));
-        assert!(repos.for_root(&named.sources[0]).is_none());
+        assert!(Arc::ptr_eq(&repos.for_base_url(&named.key).unwrap(), &repo));
+        assert!(repos.for_base_url(&named.sources[0]).is_none());
         let asked = url("http://one.example.org/lab/a");
         assert_eq!(repos.resolve(&asked), ResolvedUrl { key: asked.clone(), sources: vec![asked] });
-        assert!(repos.follow(&url("https://lists.example.org/metalink/repo=lab"), Timestamp(2)).is_err());
+        assert!(repos.follow_mirror_list(&url("https://lists.example.org/metalink/repo=lab"), Timestamp(2)).is_err());
     }
 
     #[test]
     fn too_many_mirror_lists_evict_the_least_recently_used() {
         let repos = KnownRepositories::default();
         let at = |n: usize| url(&format!("https://lists.example.org/{n}"));
-        let follow = |n: usize| repos.follow(&at(n), Timestamp(n as u64)).unwrap();
-        let known = |n: usize| repos.with_mirror_lists().iter().any(|repo| repo.list() == Some(&at(n)));
-        for n in 0..LISTED_MAX {
+        let follow = |n: usize| repos.follow_mirror_list(&at(n), Timestamp(n as u64)).unwrap();
+        let existing = |n: usize| repos.with_mirror_lists().iter().any(|repo| repo.mirror_list_url() == Some(&at(n)));
+        for n in 0..MIRROR_LISTS_MAX {
             // The mirror list for number 100 never yields any mirrors.
-            follow(n).set_mirror_list(if n == 100 { list(&[]) } else { list(&[&at(n)]) });
+            follow(n).set_mirror_list(if n == 100 { mirror_list(&[]) } else { mirror_list(&[&at(n)]) });
         }
-        follow(LISTED_MAX).set_mirror_list(list(&[&at(0)]));
-        assert!(known(0) && !known(100));
-        follow(LISTED_MAX + 1);
-        assert!(!known(0) && known(1));
-        assert_eq!(repos.with_mirror_lists().len(), LISTED_MAX);
+        follow(MIRROR_LISTS_MAX).set_mirror_list(mirror_list(&[&at(0)]));
+        assert!(existing(0) && !existing(100));
+        follow(MIRROR_LISTS_MAX + 1);
+        assert!(!existing(0) && existing(1));
+        assert_eq!(repos.with_mirror_lists().len(), MIRROR_LISTS_MAX);
     }
 }

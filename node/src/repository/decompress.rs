@@ -7,7 +7,7 @@ use flate2::bufread::MultiGzDecoder;
 use liblzma::bufread::XzDecoder;
 use liblzma::stream::Stream;
 
-use super::zchunk::{self, Zchunk};
+use super::zchunk::{self, ZchunkReader};
 
 /// Memory limit for the xz decompressor, in bytes.
 const MEMORY_MAX: u64 = 160 * 1024 * 1024;
@@ -35,23 +35,23 @@ pub(super) fn decompress<'r>(input: impl Read + 'r, most: u64) -> io::Result<imp
             decoder.window_log_max(WINDOW_LOG_MAX)?;
             Box::new(decoder)
         }
-        start if start.starts_with(zchunk::MAGIC) => Box::new(Zchunk::new(input)?),
+        start if start.starts_with(zchunk::MAGIC) => Box::new(ZchunkReader::new(input)?),
         _ => Box::new(input),
     };
-    Ok(LimitedReader { inner: expanded, left: most })
+    Ok(LimitedReader { inner: expanded, remaining: most })
 }
 
 /// A reader that fails when its limit is exceeded. `Take` would silently report the end of the file instead.
 struct LimitedReader<R> {
     inner: R,
-    left: u64,
+    remaining: u64,
 }
 
 impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(buf)?;
-        self.left = self
-            .left
+        self.remaining = self
+            .remaining
             .checked_sub(read as u64)
             .ok_or_else(|| io::Error::other("the metadata exceeds the size limit"))?;
         Ok(read)
@@ -85,7 +85,7 @@ mod tests {
         encoder.finish().unwrap()
     }
 
-    fn expanded(bytes: &[u8], most: u64) -> io::Result<Vec<u8>> {
+    fn decompress_all(bytes: &[u8], most: u64) -> io::Result<Vec<u8>> {
         let mut out = Vec::new();
         decompress(bytes, most)?.read_to_end(&mut out)?;
         Ok(out)
@@ -96,22 +96,22 @@ mod tests {
         let text = text();
         let zstd = zstd::encode_all(&text[..], 3).unwrap();
         for packed in [text.clone(), gzip(&text), bzip2(&text), xz(&text), zstd] {
-            assert_eq!(expanded(&packed, text.len() as u64).unwrap(), text);
-            assert!(expanded(&packed, text.len() as u64 - 1).is_err(), "too long");
+            assert_eq!(decompress_all(&packed, text.len() as u64).unwrap(), text);
+            assert!(decompress_all(&packed, text.len() as u64 - 1).is_err(), "too long");
             let twice = [&packed[..], &packed].concat();
-            assert_eq!(expanded(&twice, 1 << 30).unwrap().len(), 2 * text.len());
+            assert_eq!(decompress_all(&twice, 1 << 30).unwrap().len(), 2 * text.len());
         }
         let zck = zchunk::tests::zchunk(0, true, &[b"", &text[..100], &text[100..]]);
-        assert_eq!(expanded(&zck, text.len() as u64).unwrap(), text);
-        assert!(expanded(&zck, text.len() as u64 - 1).is_err(), "too long");
-        assert_eq!(expanded(b"", 0).unwrap(), b"");
+        assert_eq!(decompress_all(&zck, text.len() as u64).unwrap(), text);
+        assert!(decompress_all(&zck, text.len() as u64 - 1).is_err(), "too long");
+        assert_eq!(decompress_all(b"", 0).unwrap(), b"");
     }
 
     #[test]
     fn truncated_input_is_an_error() {
         let text = text();
         for packed in [gzip(&text), bzip2(&text), xz(&text), zstd::encode_all(&text[..], 3).unwrap()] {
-            assert!(expanded(&packed[..packed.len() / 2], 1 << 30).is_err());
+            assert!(decompress_all(&packed[..packed.len() / 2], 1 << 30).is_err());
         }
     }
 }

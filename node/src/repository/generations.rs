@@ -1,10 +1,10 @@
 //! Tracks the metadata of the repositories that clients use through this node. The metadata provides the expected
 //! checksums of files and shows which mirrors have the same files.
 //!
-//! The *top-level metadata* (`Root` in the code) is the file that a client trusts first, such as `InRelease`. Each
-//! version of it is a *generation*, which lists other files with their digests, including the package indexes. Each
-//! package index is stored as a [`Catalogue`](super::catalogue::Catalogue) under its digest, so all mirrors, suites and
-//! generations with the same index share one copy.
+//! The *top-level metadata* (`TopLevelMetadata` in the code) is the file that a client trusts first, such as
+//! `InRelease`. Each version of it is a *generation*, which lists other files with their digests, including the package
+//! indexes. Each package index is stored as a [`Catalogue`](super::catalogue::Catalogue) under its digest, so all
+//! mirrors, suites and generations with the same index share one copy.
 //!
 //! Expected checksums come from the generation that the client has, or else from the newest one, because an outdated
 //! checksum would reject a correct download. Checksums for packages are available once the package index has been
@@ -30,16 +30,16 @@ use tokio::sync::watch;
 use super::ExpectedChecksum;
 use crate::content::{Digest, Url};
 use crate::family::Listing;
-use crate::family::package::{PARENT_DIR, normalise};
+use crate::family::package::{PARENT_DIR, normalise_path};
 use crate::telemetry::status;
-use pages::Pages;
+use pages::IndexPageDigests;
 use parsing::ActiveParses;
 pub use parsing::ParseJob;
-use paths::join;
+use paths::join_path;
 pub use paths::request_url;
-use paths::{decoded, encoded_suffix, prefixes};
-pub use state::ROOTS_MAX;
-use state::{Generation, Root, State};
+use paths::{encoded_suffix, percent_decode, url_prefixes};
+pub use state::TOP_LEVEL_FILES_MAX;
+use state::{Generation, GenerationsState, TopLevelMetadata};
 use storage::MetadataDir;
 pub use view::RepositoryView;
 
@@ -54,14 +54,14 @@ pub type ContentId = [u8; 32];
 pub struct Generations {
     /// The directory that persists this state. `None` in tests of other modules.
     dir: Option<MetadataDir>,
-    state: RwLock<State>,
+    state: RwLock<GenerationsState>,
     /// Counts the metadata files that are currently being parsed.
     in_progress: RwLock<ActiveParses>,
     /// Held while top-level metadata is added and saved, so that one thread cannot delete files that another has just
     /// written.
     writing: Mutex<()>,
     epoch: AtomicU64,
-    pages: Pages,
+    pages: IndexPageDigests,
     /// Notifies waiting requests whenever a metadata file has been parsed.
     read: watch::Sender<()>,
 }
@@ -84,23 +84,23 @@ impl Generations {
         for record in records {
             let Ok(url) = Url::parse(&record.url) else { continue };
             for (object, since) in record.generations.into_iter().rev() {
-                if let Some(bytes) = dir.root(&object) {
-                    let _ = generations.use_root(Some(&dir), &url, object, &bytes, since);
+                if let Some(bytes) = dir.load_top_level(&object) {
+                    let _ = generations.use_top_level(Some(&dir), &url, object, &bytes, since);
                 }
             }
             generations.record_request(&url, record.asked_at);
         }
         {
-            let mut state = generations.state_mut();
-            dir.mirrors().into_iter().for_each(|(mirror, base)| state.add_mirror(mirror, base));
-            dir.record(None, state.count(), || state.records());
-            dir.sweep(&state.files())?;
+            let mut state = generations.write_state();
+            dir.load_mirrors().into_iter().for_each(|(mirror, base)| state.add_mirror(mirror, base));
+            dir.save_records(None, state.top_level_count(), || state.records());
+            dir.remove_unneeded(&state.referenced_files())?;
         }
         Ok(Self { dir: Some(dir), ..generations })
     }
 
     /// Returns a receiver that is notified whenever a metadata file has been parsed.
-    pub fn changes(&self) -> watch::Receiver<()> {
+    pub fn subscribe_to_changes(&self) -> watch::Receiver<()> {
         self.read.subscribe()
     }
 
@@ -110,21 +110,23 @@ impl Generations {
     }
 
     /// Returns the expected checksum for `url`, preferably from the client's generation and otherwise from the current
-    /// one. `served_root` maps the URL of top-level metadata to the version that the client received. If the checksum
-    /// is unknown and the repository's metadata is being parsed, this waits briefly.
+    /// one. `served_top_level` maps the URL of top-level metadata to the version that the client received. If the
+    /// checksum is unknown and the repository's metadata is being parsed, this waits briefly.
     ///
     /// If the applicable package indexes disagree about the file, they provide no checksum, because only upstream can
     /// tell which of them is right.
     pub async fn expected_checksum(
         &self,
         url: &Url,
-        served_root: impl Fn(&Url) -> Option<ContentId>,
+        served_top_level: impl Fn(&Url) -> Option<ContentId>,
     ) -> Option<ExpectedChecksum> {
-        let of_client = || self.agreed_checksum(url, |root_url, root| root.generation(served_root(root_url)));
+        let of_client = || {
+            self.agreed_checksum(url, |top_level_url, top_level| top_level.generation(served_top_level(top_level_url)))
+        };
         if let Some(checksum) = of_client() {
             return Some(checksum);
         }
-        let learnt = match self.timeout(url) {
+        let learnt = match self.parse_timeout(url) {
             Some(_) => {
                 self.wait_for_parsing(url).await;
                 of_client()
@@ -136,56 +138,59 @@ impl Generations {
 
     /// Returns whether the retained generations list different content for `url`. If so, the correct content depends on
     /// which generation the client has.
-    pub fn varies(&self, url: &Url) -> bool {
-        let all = |_: &Url, root: &Root, rest: &str| {
-            let checksums = root.generations.iter().flat_map(|generation| generation.checksums(root, rest));
+    pub fn has_conflicting_checksums(&self, url: &Url) -> bool {
+        let all = |_: &Url, top_level: &TopLevelMetadata, rest: &str| {
+            let checksums = top_level.generations.iter().flat_map(|generation| generation.checksums(top_level, rest));
             Some(checksums.collect()).filter(|checksums: &Vec<_>| !checksums.is_empty())
         };
-        self.find_all(url, all).is_some_and(|checksums| !agree(&checksums.concat()))
+        self.find_all(url, all).is_some_and(|checksums| !checksums_agree(&checksums.concat()))
     }
 
     /// Returns the disk space used by catalogues and saved top-level metadata, in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.state().bytes()
+    pub fn size_bytes(&self) -> u64 {
+        self.read_state().size_bytes()
     }
 
     /// Returns the expected checksum for `url` according to the current generation.
     pub fn current_checksum(&self, url: &Url) -> Option<ExpectedChecksum> {
-        self.agreed_checksum(url, |_, root| root.generations.first())
+        self.agreed_checksum(url, |_, top_level| top_level.generations.first())
     }
 
     /// Returns the URL of the top-level metadata whose current generation has a checksum for `url`.
-    pub fn root_of(&self, url: &Url) -> Option<Url> {
-        self.find(url, |root_url, root, rest| {
-            let is_named = !root.generations.first()?.checksums(root, rest).is_empty();
-            is_named.then(|| root_url.clone())
+    pub fn top_level_of(&self, url: &Url) -> Option<Url> {
+        self.find(url, |top_level_url, top_level, rest| {
+            let is_named = !top_level.generations.first()?.checksums(top_level, rest).is_empty();
+            is_named.then(|| top_level_url.clone())
         })
     }
 
-    /// Returns whether any generation of the top-level metadata at `root` is known.
-    pub fn knows(&self, root: &Url) -> bool {
-        self.state().root(root).is_some()
+    /// Returns whether any generation of the top-level metadata at `top_level` is known.
+    pub fn has_top_level(&self, top_level: &Url) -> bool {
+        self.read_state().top_level(top_level).is_some()
     }
 
     /// Pairs each file listed by the known generations of `url` with its replacement in `next`, if the replacement
     /// differs from the current generation. For files other than package indexes, only the current generation is
     /// considered, so that a file that one client requested once is not prefetched for long.
-    pub fn parts(&self, url: &Url, next: &Listing) -> Vec<(ListedFile, ListedFile)> {
-        let state = self.state();
-        let Some((root, current)) = state.root(url).and_then(|root| Some((root, root.generations.first()?))) else {
+    pub fn files_of_next_generation(&self, url: &Url, next: &Listing) -> Vec<(ListedFile, ListedFile)> {
+        let state = self.read_state();
+        let Some((top_level, current)) =
+            state.top_level(url).and_then(|top_level| Some((top_level, top_level.generations.first()?)))
+        else {
             return Vec::new();
         };
         let listed = |path: &str, checksum: &ExpectedChecksum| {
-            Some(ListedFile { url: Url::parse(&format!("{}{path}", root.dir)).ok()?, checksum: checksum.clone() })
+            Some(ListedFile { url: Url::parse(&format!("{}{path}", top_level.dir)).ok()?, checksum: checksum.clone() })
         };
         let changed =
             |path: &str| next.files.get(path).filter(|promised| current.listing.files.get(path) != Some(promised));
-        let lists: BTreeSet<&Digest> = next.digests().collect();
-        let parts = root.generations.iter().flat_map(|old| {
-            let counts =
-                |promised: &&ExpectedChecksum| old.object == current.object || lists.contains(&promised.digest);
+        let package_indexes: BTreeSet<&Digest> = next.digests().collect();
+        let parts = top_level.generations.iter().flat_map(|old| {
+            let counts = |promised: &&ExpectedChecksum| {
+                old.object == current.object || package_indexes.contains(&promised.digest)
+            };
             let parts = old.listing.files.iter().filter_map(|(path, checksum)| {
-                let other = next.counterpart(&old.listing, path)?;
+                let other = next.counterpart_path(&old.listing, path)?;
                 Some((listed(path, checksum)?, listed(other, changed(other).filter(counts)?)?))
             });
             parts.collect::<Vec<_>>()
@@ -195,39 +200,43 @@ impl Generations {
 
     /// Returns whether any retained generation lists `url`.
     pub fn is_listed(&self, url: &Url) -> bool {
-        let named = self.find(url, |_, root, rest| {
-            root.generations.iter().find(|generation| generation.names(root, rest)).map(|_| ())
+        let named = self.find(url, |_, top_level, rest| {
+            top_level.generations.iter().find(|generation| generation.lists_file(top_level, rest)).map(|_| ())
         });
         named.is_some()
     }
 
     /// Returns the URLs of this package on other mirrors whose current generation has the same package index.
     pub fn mirrors(&self, url: &Url) -> Vec<Url> {
-        let list = self.find(url, |_, root, rest| {
-            let (list, _) = root.generations.first()?.package(rest)?;
-            Some((list.to_owned(), rest.to_owned()))
+        let package_index = self.find(url, |_, top_level, rest| {
+            let (package_index, _) = top_level.generations.first()?.package(rest)?;
+            Some((package_index.to_owned(), rest.to_owned()))
         });
-        let Some((list, rest)) = list else { return Vec::new() };
+        let Some((package_index, rest)) = package_index else { return Vec::new() };
         // Reuse the client's percent-encoding of the path for the other mirrors.
         let below = rest.trim_start_matches(PARENT_DIR);
         let Some(path) = encoded_suffix(url, below) else { return Vec::new() };
         let path = format!("{}{path}", &rest[..rest.len() - below.len()]);
-        let state = self.state();
-        let others = state.bases_with(&list).into_iter().filter(|base| !url.as_str().starts_with(base));
-        let others = others.filter_map(|base| Url::parse(&join(base, &path)).ok());
+        let state = self.read_state();
+        let others = state.bases_with(&package_index).into_iter().filter(|base| !url.as_str().starts_with(base));
+        let others = others.filter_map(|base| Url::parse(&join_path(base, &path)).ok());
         others.filter(|other| other != url).take(MIRRORS_MAX).collect()
     }
 
     /// Finds expected checksums for a package on an unknown mirror by matching the end of its URL against the package
-    /// paths in the client's generations. `served_root` maps the URL of top-level metadata to the client's version.
+    /// paths in the client's generations. `served_top_level` maps the URL of top-level metadata to the client's
+    /// version.
     pub fn checksums_by_path(
         &self,
         url: &Url,
-        served_root: impl Fn(&Url) -> Option<ContentId>,
+        served_top_level: impl Fn(&Url) -> Option<ContentId>,
     ) -> Vec<ExpectedChecksum> {
-        let state = self.state();
-        let paths: Vec<String> = prefixes(url).filter_map(|base| decoded(&url.as_str()[base.len()..])).collect();
-        let generations = state.roots().filter_map(|(_, root_url, root)| root.generation(served_root(root_url)));
+        let state = self.read_state();
+        let paths: Vec<String> =
+            url_prefixes(url).filter_map(|base| percent_decode(&url.as_str()[base.len()..])).collect();
+        let generations = state
+            .top_levels()
+            .filter_map(|(_, top_level_url, top_level)| top_level.generation(served_top_level(top_level_url)));
         let named =
             |generation: &Generation| paths.iter().rev().find_map(|path| generation.package(path)?.1.checksum());
         generations.filter_map(named).collect()
@@ -235,18 +244,18 @@ impl Generations {
 
     /// Returns the status of every known repository, together with the base URL of its packages.
     pub fn status(&self) -> Vec<(Url, status::Root)> {
-        let state = self.state();
-        let status = state.roots().filter_map(|(base, url, root)| {
-            let current = root.generations.first()?;
-            let root = status::Root {
+        let state = self.read_state();
+        let status = state.top_levels().filter_map(|(base, url, top_level)| {
+            let current = top_level.generations.first()?;
+            let top_level = status::Root {
                 url: url.to_string(),
                 made: current.listing.published,
                 since: current.since,
-                packages: current.read.values().map(|list| list.len() as u64).sum(),
+                packages: current.read.values().map(|package_index| package_index.len() as u64).sum(),
                 lists: current.read.len() as u64,
-                earlier: root.generations.len() as u64 - 1,
+                earlier: top_level.generations.len() as u64 - 1,
             };
-            Some((Url::parse(base).ok()?, root))
+            Some((Url::parse(base).ok()?, top_level))
         });
         status.collect()
     }
@@ -254,14 +263,14 @@ impl Generations {
     /// Returns whether `candidate`, a mirror's version of the top-level metadata, is older than the version being
     /// served.
     pub fn is_older(&self, url: &Url, candidate: &Listing) -> bool {
-        let state = self.state();
-        let served = state.root(url).and_then(|root| root.generations.first()?.listing.published);
+        let state = self.read_state();
+        let served = state.top_level(url).and_then(|top_level| top_level.generations.first()?.listing.published);
         served.zip(candidate.published).is_some_and(|(served, candidate)| candidate < served)
     }
 
     /// Drops all generations of the top-level metadata at `url`. It provides no checksums until a new version arrives.
-    pub fn forget(&self, url: &Url) {
-        self.state_mut().remove(url);
+    pub fn remove_top_level(&self, url: &Url) {
+        self.write_state().remove(url);
         self.epoch.fetch_add(1, Ordering::Release);
     }
 
@@ -269,53 +278,54 @@ impl Generations {
     fn agreed_checksum(
         &self,
         url: &Url,
-        pick: impl for<'r> Fn(&Url, &'r Root) -> Option<&'r Generation>,
+        pick: impl for<'r> Fn(&Url, &'r TopLevelMetadata) -> Option<&'r Generation>,
     ) -> Option<ExpectedChecksum> {
-        let checksums = self.find_all(url, |root_url, root, rest| {
-            Some(pick(root_url, root)?.checksums(root, rest)).filter(|checksums| !checksums.is_empty())
+        let checksums = self.find_all(url, |top_level_url, top_level, rest| {
+            Some(pick(top_level_url, top_level)?.checksums(top_level, rest)).filter(|checksums| !checksums.is_empty())
         });
-        checksums.map(|checksums| checksums.concat()).filter(|checksums| agree(checksums))?.into_iter().next()
+        checksums.map(|checksums| checksums.concat()).filter(|checksums| checksums_agree(checksums))?.into_iter().next()
     }
 
     /// Calls `look` on the top-level metadata of the repositories that may contain `url` and returns the first result.
     /// Longer base URLs come first, and within one base URL the newest metadata comes first.
-    fn find<T>(&self, url: &Url, look: impl Fn(&Url, &Root, &str) -> Option<T>) -> Option<T> {
+    fn find<T>(&self, url: &Url, look: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>) -> Option<T> {
         self.find_all(url, look)?.into_iter().next()
     }
 
     /// Returns all results of `look` for the first base URL that yields any, newest metadata first. The vector is never
     /// empty.
-    fn find_all<T>(&self, url: &Url, look: impl Fn(&Url, &Root, &str) -> Option<T>) -> Option<Vec<T>> {
-        let state = self.state();
+    fn find_all<T>(&self, url: &Url, look: impl Fn(&Url, &TopLevelMetadata, &str) -> Option<T>) -> Option<Vec<T>> {
+        let state = self.read_state();
         if state.is_empty() || url.as_str().contains('?') {
             return None;
         }
-        let below = state.bases_of(url).map(|(base, roots)| (base, "", roots));
-        below.chain(state.bases_below(url)).find_map(|(dir, from_base, roots)| {
-            let rest = format!("{from_base}{}", normalise(&decoded(&url.as_str()[dir.len()..])?));
-            let mut roots: Vec<_> = roots.iter().collect();
-            roots
-                .sort_by_key(|(_, root)| std::cmp::Reverse(root.generations.first().and_then(|g| g.listing.published)));
-            let responses = roots.into_iter().filter_map(|(url, root)| {
-                look(url, root, &rest)
-                    .or_else(|| root.paths_from_parents(&rest).find_map(|rest| look(url, root, &rest)))
+        let below = state.bases_of(url).map(|(base, top_levels)| (base, "", top_levels));
+        below.chain(state.bases_below(url)).find_map(|(dir, from_base, top_levels)| {
+            let rest = format!("{from_base}{}", normalise_path(&percent_decode(&url.as_str()[dir.len()..])?));
+            let mut top_levels: Vec<_> = top_levels.iter().collect();
+            top_levels.sort_by_key(|(_, top_level)| {
+                std::cmp::Reverse(top_level.generations.first().and_then(|g| g.listing.published))
+            });
+            let responses = top_levels.into_iter().filter_map(|(url, top_level)| {
+                look(url, top_level, &rest)
+                    .or_else(|| top_level.paths_from_parents(&rest).find_map(|rest| look(url, top_level, &rest)))
             });
             Some(responses.collect()).filter(|responses: &Vec<T>| !responses.is_empty())
         })
     }
 
-    fn state(&self) -> RwLockReadGuard<'_, State> {
+    fn read_state(&self) -> RwLockReadGuard<'_, GenerationsState> {
         self.state.read()
     }
 
-    fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
+    fn write_state(&self) -> RwLockWriteGuard<'_, GenerationsState> {
         self.state.write()
     }
 }
 
 /// Returns whether all checksums could describe the same file. If two use different algorithms, only their sizes are
 /// compared.
-fn agree(checksums: &[ExpectedChecksum]) -> bool {
+fn checksums_agree(checksums: &[ExpectedChecksum]) -> bool {
     let fits = |a: &ExpectedChecksum, b: &ExpectedChecksum| match a.digest.algorithm() == b.digest.algorithm() {
         true => a.digest == b.digest,
         false => a.size == b.size,

@@ -7,7 +7,7 @@ use std::io::{self, Read};
 
 use super::decompress::decompress;
 use crate::family::package::invalid_data;
-use crate::family::{Metadata, Package};
+use crate::family::{MetadataFormat, Package};
 
 /// Maximum size of a decompressed package index, in bytes. Debian's largest is about 60 MB, and Fedora's `primary` is
 /// about 300 MB.
@@ -21,14 +21,14 @@ const PACKAGES_MAX: u64 = 4_000_000;
 ///
 /// # Errors
 /// Fails if the index is malformed or corrupt, or if `each` fails.
-pub fn read(
-    family: &dyn Metadata,
+pub fn read_package_index(
+    family: &dyn MetadataFormat,
     input: impl Read,
     mut each: impl FnMut(Package) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut input = io::BufReader::with_capacity(128 * 1024, decompress(input, DECOMPRESSED_MAX)?);
     let mut left = PACKAGES_MAX;
-    family.read(&mut input, &mut |package: Package| {
+    family.read_packages(&mut input, &mut |package: Package| {
         left = left.checked_sub(1).ok_or_else(|| invalid_data("the package index lists too many packages"))?;
         each(package)
     })

@@ -12,8 +12,8 @@ use crate::content::{Algorithm, Digest, Url};
 pub const MIRRORS_MAX: usize = 32;
 
 /// The suffix of every URL in a metalink, because the URLs point to the repository's top-level metadata.
-pub const ROOT: &str = "/repodata/repomd.xml";
-pub const ROOT_NAME: &str = "repomd.xml";
+pub const REPOMD_PATH: &str = "/repodata/repomd.xml";
+pub const REPOMD_NAME: &str = "repomd.xml";
 
 /// Maximum number of older `repomd.xml` versions taken from a metalink. `HASHES_MAX` limits the digests per version.
 const VERSIONS_MAX: usize = 32;
@@ -25,19 +25,19 @@ pub struct MirrorList {
     /// The base URLs of the mirrors, in order of preference.
     pub mirrors: Vec<Url>,
     /// The permitted versions of `repomd.xml`, if the list has them.
-    pub root: Option<Root>,
+    pub repomd: Option<RepomdVersions>,
 }
 
 /// The versions of `repomd.xml` that a repository's metalink permits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Root {
-    pub current: Version,
-    pub older: Vec<Version>,
+pub struct RepomdVersions {
+    pub current: RepomdVersion,
+    pub older: Vec<RepomdVersion>,
 }
 
 /// A version of `repomd.xml`. Its values can be written to XML without escaping.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Version {
+pub struct RepomdVersion {
     /// The modification time in seconds since the Unix epoch.
     pub timestamp: Option<u64>,
     pub size: Option<u64>,
@@ -60,18 +60,18 @@ pub enum BadMirrorList {
 ///
 /// # Errors
 /// Fails if the document is not UTF-8, is malformed XML, or contains no usable mirror.
-pub fn read(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
+pub fn parse_mirror_list(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
     let text = std::str::from_utf8(document).map_err(|_| BadMirrorList::Encoding)?;
     let text = text.trim_start_matches('\u{feff}').trim_start();
     let is_xml = text.starts_with('<');
     let named: Vec<Url> = match is_xml {
         true => {
-            let mut found = urls(text)?;
+            let mut found = ranked_urls(text)?;
             // The sort is stable, so mirrors of equal rank keep their order in the document.
             found.sort_by_key(|(rank, _)| *rank);
-            found.into_iter().filter_map(|(_, url)| base(url.trim().strip_suffix(ROOT)?)).collect()
+            found.into_iter().filter_map(|(_, url)| mirror_base_url(url.trim().strip_suffix(REPOMD_PATH)?)).collect()
         }
-        false => text.lines().filter_map(|line| base(line.trim())).collect(),
+        false => text.lines().filter_map(|line| mirror_base_url(line.trim())).collect(),
     };
     let mut mirrors = Vec::new();
     for mirror in named {
@@ -81,14 +81,14 @@ pub fn read(document: &[u8]) -> Result<MirrorList, BadMirrorList> {
     }
     match mirrors.is_empty() {
         true => Err(BadMirrorList::NoMirrors),
-        false => Ok(MirrorList { mirrors, root: is_xml.then(|| root(text)).flatten() }),
+        false => Ok(MirrorList { mirrors, repomd: is_xml.then(|| parse_repomd_versions(text)).flatten() }),
     }
 }
 
 /// Extracts the permitted versions of `repomd.xml`. Returns `None` if the document has no digest for that file.
-fn root(text: &str) -> Option<Root> {
+fn parse_repomd_versions(text: &str) -> Option<RepomdVersions> {
     let mut reader = Reader::from_str(text);
-    let mut root = Root::default();
+    let mut repomd = RepomdVersions::default();
     let (mut inside, mut older) = (false, false);
     // Holds the name, `type` attribute and text of the element that is being read.
     let mut open: Option<(String, Option<String>, String)> = None;
@@ -96,14 +96,14 @@ fn root(text: &str) -> Option<Root> {
         let event = reader.read_event().ok()?;
         match &event {
             Event::Start(tag) if tag.local_name().as_ref() == "file" => {
-                inside = attribute(tag, "name").ok()?.as_deref() == Some(ROOT_NAME);
+                inside = attribute_value(tag, "name").ok()?.as_deref() == Some(REPOMD_NAME);
             }
             Event::Start(tag) if inside && tag.local_name().as_ref() == "alternate" => {
                 older = true;
-                root.older.push(Version::default());
+                repomd.older.push(RepomdVersion::default());
             }
             Event::Start(tag) if inside => {
-                open = Some((tag.local_name().as_ref().to_owned(), attribute(tag, "type").ok()?, String::new()));
+                open = Some((tag.local_name().as_ref().to_owned(), attribute_value(tag, "type").ok()?, String::new()));
             }
             Event::Text(part) => {
                 if let Some((.., text)) = &mut open {
@@ -113,30 +113,30 @@ fn root(text: &str) -> Option<Root> {
             Event::End(tag) if tag.local_name().as_ref() == "alternate" => older = false,
             Event::End(tag) if tag.local_name().as_ref() == "file" && inside => break,
             Event::End(_) => {
-                let version = if older { root.older.last_mut()? } else { &mut root.current };
+                let version = if older { repomd.older.last_mut()? } else { &mut repomd.current };
                 if let Some((name, kind, text)) = open.take() {
-                    version.learn(&name, kind.as_deref(), text.trim());
+                    version.read_element(&name, kind.as_deref(), text.trim());
                 }
             }
             Event::Eof => break,
             _ => {}
         }
     }
-    root.older.retain(|version| !version.hashes.is_empty());
-    root.older.truncate(VERSIONS_MAX);
-    (!root.current.hashes.is_empty()).then_some(root)
+    repomd.older.retain(|version| !version.hashes.is_empty());
+    repomd.older.truncate(VERSIONS_MAX);
+    (!repomd.current.hashes.is_empty()).then_some(repomd)
 }
 
-impl Root {
+impl RepomdVersions {
     /// Returns the preferred digest and the size in bytes of each permitted version, starting with the current one.
     pub fn versions(&self) -> impl Iterator<Item = (Digest, Option<u64>)> {
         std::iter::once(&self.current).chain(&self.older).filter_map(|version| Some((version.digest()?, version.size)))
     }
 }
 
-impl Version {
+impl RepomdVersion {
     /// Creates a version from a file's digest and size.
-    pub fn of(digest: &Digest, size: Option<u64>) -> Self {
+    pub fn new(digest: &Digest, size: Option<u64>) -> Self {
         Self { timestamp: None, size, hashes: vec![(digest.algorithm().name().to_owned(), digest.hex())] }
     }
 
@@ -150,7 +150,7 @@ impl Version {
         [Sha256, Sha512, Sha384, Sha1, Md5].into_iter().find_map(of)
     }
 
-    fn learn(&mut self, element: &str, kind: Option<&str>, text: &str) {
+    fn read_element(&mut self, element: &str, kind: Option<&str>, text: &str) {
         match element {
             "timestamp" => self.timestamp = text.parse().ok(),
             "size" => self.size = text.parse().ok(),
@@ -177,14 +177,16 @@ impl Version {
 }
 
 /// Returns the rank and text of every `<url>` element.
-fn urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
+fn ranked_urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
     let mut reader = Reader::from_str(text);
     let mut found = Vec::new();
     let mut open: Option<(u32, String)> = None;
     loop {
         let event = reader.read_event()?;
         match (&event, &mut open) {
-            (Event::Start(tag), _) if tag.local_name().as_ref() == "url" => open = Some((rank(tag)?, String::new())),
+            (Event::Start(tag), _) if tag.local_name().as_ref() == "url" => {
+                open = Some((mirror_rank(tag)?, String::new()))
+            }
             (Event::Text(part), Some((_, url))) => url.push_str(part),
             (Event::CData(part), Some((_, url))) => url.push_str(part),
             (Event::GeneralRef(name), Some((_, url))) => {
@@ -201,22 +203,22 @@ fn urls(text: &str) -> Result<Vec<(u32, String)>, quick_xml::Error> {
 
 /// Returns a mirror's rank, where lower is better. The rank comes from `priority` (RFC 5854 4.2.16.2, where 1 is best)
 /// or from the `preference` of Metalink 3.0 (where 100 is best).
-fn rank(tag: &BytesStart<'_>) -> Result<u32, quick_xml::Error> {
+fn mirror_rank(tag: &BytesStart<'_>) -> Result<u32, quick_xml::Error> {
     let number = |name| -> Result<Option<u32>, quick_xml::Error> {
-        Ok(attribute(tag, name)?.and_then(|value| value.trim().parse().ok()))
+        Ok(attribute_value(tag, name)?.and_then(|value| value.trim().parse().ok()))
     };
     let by_preference = number("preference")?.map(|preference| 100_u32.saturating_sub(preference));
     Ok(number("priority")?.or(by_preference).unwrap_or(u32::MAX))
 }
 
-fn attribute(tag: &BytesStart<'_>, name: &str) -> Result<Option<String>, quick_xml::Error> {
+fn attribute_value(tag: &BytesStart<'_>, name: &str) -> Result<Option<String>, quick_xml::Error> {
     let attribute = tag.try_get_attribute(name)?;
     Ok(attribute.map(|attribute| attribute.normalized_value(Explicit1_0)).transpose()?.map(|value| value.into_owned()))
 }
 
 /// Parses a mirror's base URL and removes any trailing slash. URLs with a query string are rejected, as are URLs with a
 /// variable, whose value only the client knows.
-fn base(url: &str) -> Option<Url> {
+fn mirror_base_url(url: &str) -> Option<Url> {
     let url = url.trim_end_matches('/');
     Url::parse(url).ok().filter(|base| base.query().is_none() && !url.contains('$'))
 }
@@ -225,13 +227,13 @@ fn base(url: &str) -> Option<Url> {
 mod tests {
     use super::*;
 
-    fn of(urls: &str) -> Result<Vec<String>, String> {
+    fn parse_urls(urls: &str) -> Result<Vec<String>, String> {
         let document = format!("<?xml version=\"1.0\"?><metalink><files>{urls}</files></metalink>");
-        let list = read(document.as_bytes()).map_err(|e| e.to_string())?;
+        let list = parse_mirror_list(document.as_bytes()).map_err(|e| e.to_string())?;
         Ok(list.mirrors.iter().map(ToString::to_string).collect())
     }
 
-    const FEDORA: &str = r#"<?xml version="1.0" encoding="utf-8"?>
+    const FEDORA_METALINK: &str = r#"<?xml version="1.0" encoding="utf-8"?>
 <!DOCTYPE metalink [<!ENTITY lol "lol"><!ENTITY lots "&lol;&lol;&lol;">]>
 <metalink version="3.0" xmlns="http://www.metalinker.org/" type="dynamic" xmlns:mm0="http://example.org/mirrormanager">
  <files>
@@ -255,7 +257,7 @@ mod tests {
 
     #[test]
     fn fedora_metalink_yields_http_mirrors_by_preference() {
-        let list = read(FEDORA.as_bytes()).unwrap();
+        let list = parse_mirror_list(FEDORA_METALINK.as_bytes()).unwrap();
         let bases: Vec<_> = list.mirrors.iter().map(ToString::to_string).collect();
         let expected =
             ["https://near.example.org/fedora", "http://near.example.org/fedora", "http://far.example.org/a&b/fedora"];
@@ -277,9 +279,9 @@ mod tests {
             "http://unranked.example.org/x",
             "http://odd.example.org/x",
         ];
-        assert_eq!(of(&all.concat()).unwrap(), expected);
+        assert_eq!(parse_urls(&all.concat()).unwrap(), expected);
         let many: String = (0..100).map(|i| url("", &format!("http://m{i}.example.org/x"))).collect();
-        assert_eq!(of(&many).unwrap().len(), MIRRORS_MAX);
+        assert_eq!(parse_urls(&many).unwrap().len(), MIRRORS_MAX);
     }
 
     #[test]
@@ -287,10 +289,10 @@ mod tests {
         let text = "\u{feff}# repo = baseos-10 arch = x86_64\r\nhttps://one.example.org/10/BaseOS/x86_64/os/\r\n\n\
                     http://two.example.org/os\nhttp://two.example.org/os/\nrsync://two.example.org/os\n\
                     http://three.example.org/$basearch/os\n";
-        let list = read(text.as_bytes()).unwrap();
+        let list = parse_mirror_list(text.as_bytes()).unwrap();
         let mirrors: Vec<_> = list.mirrors.iter().map(Url::as_str).collect();
         assert_eq!(mirrors, ["https://one.example.org/10/BaseOS/x86_64/os", "http://two.example.org/os"]);
-        assert_eq!(list.root, None);
+        assert_eq!(list.repomd, None);
     }
 
     #[test]
@@ -318,14 +320,14 @@ mod tests {
             ("<url><b></url>", "not valid XML"),
             ("<url", "not valid XML"),
         ] {
-            let error = of(urls).unwrap_err();
+            let error = parse_urls(urls).unwrap_err();
             assert!(error.starts_with(why), "{urls}: {error}");
         }
-        assert!(matches!(read(b"<url>\xff"), Err(BadMirrorList::Encoding)));
+        assert!(matches!(parse_mirror_list(b"<url>\xff"), Err(BadMirrorList::Encoding)));
         for document in
             ["<!DOCTYPE html><p>Log in<br></p>", "", "# a list\n", "Bad arch - not in list", "ftp://example.org/x"]
         {
-            assert!(read(document.as_bytes()).is_err(), "{document}");
+            assert!(parse_mirror_list(document.as_bytes()).is_err(), "{document}");
         }
     }
 
@@ -347,30 +349,32 @@ mod tests {
             sha('A'),
             sha('b')
         );
-        let version = |timestamp, size, digit| Version {
+        let version = |timestamp, size, digit| RepomdVersion {
             timestamp: Some(timestamp),
             size: Some(size),
             hashes: vec![("sha256".into(), sha(digit))],
         };
-        let expected =
-            Root { current: version(1_730_000_000, 7425, 'a'), older: vec![version(1_720_000_000, 7000, 'b')] };
-        assert_eq!(root(&document).as_ref(), Some(&expected));
+        let expected = RepomdVersions {
+            current: version(1_730_000_000, 7425, 'a'),
+            older: vec![version(1_720_000_000, 7000, 'b')],
+        };
+        assert_eq!(parse_repomd_versions(&document).as_ref(), Some(&expected));
         let digest = |digit| Digest::from_hex(Algorithm::Sha256, &sha(digit)).unwrap();
         let versions: Vec<_> = expected.versions().collect();
         assert_eq!(versions, [(digest('a'), Some(7425)), (digest('b'), Some(7000))]);
-        assert_eq!(root(FEDORA), None, "its digest is none");
-        assert_eq!(root("<html>"), None);
-        assert_eq!(root("<metalink><file name='repomd.xml'><hash type='sha256'>"), None);
+        assert_eq!(parse_repomd_versions(FEDORA_METALINK), None, "its digest is none");
+        assert_eq!(parse_repomd_versions("<html>"), None);
+        assert_eq!(parse_repomd_versions("<metalink><file name='repomd.xml'><hash type='sha256'>"), None);
         let split = format!("<file name='repomd.xml'><hash type='sha256'>{}&amp;{}</hash></file>", sha('a'), sha('b'));
-        assert_eq!(root(&split), None);
+        assert_eq!(parse_repomd_versions(&split), None);
     }
 
     proptest::proptest! {
         #[test]
-        fn no_document_panics(cut in 0..FEDORA.len(), noise in "\\PC{0,8}") {
-            let at = (cut..).find(|at| FEDORA.is_char_boundary(*at)).unwrap();
-            let _ = read(format!("{}{noise}{}", &FEDORA[..at], &FEDORA[at..]).as_bytes());
-            let _ = read(&FEDORA.as_bytes()[..at]);
+        fn no_document_panics(cut in 0..FEDORA_METALINK.len(), noise in "\\PC{0,8}") {
+            let at = (cut..).find(|at| FEDORA_METALINK.is_char_boundary(*at)).unwrap();
+            let _ = parse_mirror_list(format!("{}{noise}{}", &FEDORA_METALINK[..at], &FEDORA_METALINK[at..]).as_bytes());
+            let _ = parse_mirror_list(&FEDORA_METALINK.as_bytes()[..at]);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use crate::family::Metadata;
+use crate::family::MetadataFormat;
 use crate::family::relation::{Dependency, Provided, Relation};
 
 /// Maximum number of packages in a result. A full desktop with recommended packages has about four thousand.
@@ -32,14 +32,14 @@ pub struct Package<'p> {
 }
 
 impl Package<'_> {
-    fn satisfies(&self, family: &dyn Metadata, relation: &Relation<'_>) -> bool {
+    fn satisfies(&self, family: &dyn MetadataFormat, relation: &Relation<'_>) -> bool {
         let own = Provided { name: self.name, version: Some(self.version) };
         relation.is_satisfied(family, self.provides.iter().cloned().chain([own]))
     }
 }
 
 /// The candidate packages, all from one family. Packages from preferred indexes come first.
-pub trait Packages {
+pub trait PackageSet {
     fn count(&self) -> usize;
 
     /// Returns the package at `index`, or `None` if its record is damaged.
@@ -59,7 +59,7 @@ pub struct Resolution {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingDependency {
-    pub what: String,
+    pub dependency: String,
     pub needed_by: Option<String>,
 }
 
@@ -67,8 +67,13 @@ pub struct MissingDependency {
 /// `?`.
 ///
 /// Packages for `arch` are preferred. It defaults to the most common architecture among the packages.
-pub fn resolve(packages: &impl Packages, family: &dyn Metadata, arch: Option<&str>, wanted: &[&str]) -> Resolution {
-    let index = Index::of(packages, family);
+pub fn resolve(
+    packages: &impl PackageSet,
+    family: &dyn MetadataFormat,
+    arch: Option<&str>,
+    wanted: &[&str],
+) -> Resolution {
+    let index = ProviderIndex::build(packages, family);
     let arch = arch.unwrap_or(&index.common_arch);
     let mut resolver = Resolver {
         packages,
@@ -80,13 +85,13 @@ pub fn resolve(packages: &impl Packages, family: &dyn Metadata, arch: Option<&st
         out: Resolution::default(),
     };
     let mut open: VecDeque<(usize, &str)> = VecDeque::new();
-    for name in resolver.names(wanted) {
+    for name in resolver.expand_names(wanted) {
         if resolver.is_exhausted() {
             resolver.out.is_truncated = true;
             return resolver.out;
         }
         let relation = Relation { name: &name, bounds: Vec::new() };
-        match resolver.best(&relation, arch) {
+        match resolver.best_provider(&relation, arch) {
             Some(found) => open.extend(resolver.choose(found, arch)),
             None => resolver.record_missing(name.clone(), None),
         }
@@ -103,7 +108,7 @@ pub fn resolve(packages: &impl Packages, family: &dyn Metadata, arch: Option<&st
             if !seen.insert((need.clone(), arch)) || resolver.is_satisfied(&need) {
                 continue;
             }
-            match need.any_of.iter().find_map(|relation| resolver.best(relation, arch)) {
+            match need.any_of.iter().find_map(|relation| resolver.best_provider(relation, arch)) {
                 Some(found) => open.extend(resolver.choose(found, arch)),
                 None if need.is_optional => {}
                 None => resolver.record_missing(need.to_string(), Some(package.name.to_owned())),
@@ -114,14 +119,14 @@ pub fn resolve(packages: &impl Packages, family: &dyn Metadata, arch: Option<&st
 }
 
 /// Maps names to the packages that have or provide them, using 8 bytes per entry.
-struct Index {
+struct ProviderIndex {
     /// Pairs of a name's hash and a package's position, in ascending order.
     names: Vec<(u32, u32)>,
     common_arch: String,
 }
 
-impl Index {
-    fn of(packages: &impl Packages, family: &dyn Metadata) -> Self {
+impl ProviderIndex {
+    fn build(packages: &impl PackageSet, family: &dyn MetadataFormat) -> Self {
         let mut names = Vec::new();
         let mut arches: BTreeMap<String, usize> = BTreeMap::new();
         for (index, package) in (0..packages.count()).filter_map(|index| Some((index, packages.package(index)?))) {
@@ -135,8 +140,8 @@ impl Index {
                     None => drop(arches.insert(package.arch.to_owned(), 1)),
                 }
             }
-            names.push((hash(package.name), index));
-            names.extend(package.provides.iter().map(|provided| (hash(provided.name), index)));
+            names.push((name_hash(package.name), index));
+            names.extend(package.provides.iter().map(|provided| (name_hash(provided.name), index)));
         }
         names.sort_unstable();
         names.dedup();
@@ -145,14 +150,14 @@ impl Index {
     }
 
     /// Returns, in order, the packages that may have or provide `name`. Hash collisions can cause false positives.
-    fn named(&self, name: &str) -> impl Iterator<Item = usize> {
-        let wanted = hash(name);
+    fn providers_of(&self, name: &str) -> impl Iterator<Item = usize> {
+        let wanted = name_hash(name);
         let from = self.names.partition_point(|(hash, _)| *hash < wanted);
         self.names[from..].iter().take_while(move |(hash, _)| *hash == wanted).map(|(_, index)| *index as usize)
     }
 }
 
-fn hash(name: &str) -> u32 {
+fn name_hash(name: &str) -> u32 {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     (hasher.finish() >> 32) as u32
@@ -160,8 +165,8 @@ fn hash(name: &str) -> u32 {
 
 struct Resolver<'r, P> {
     packages: &'r P,
-    family: &'r dyn Metadata,
-    index: &'r Index,
+    family: &'r dyn MetadataFormat,
+    index: &'r ProviderIndex,
     arch: &'r str,
     /// How many more candidate packages may be examined.
     looks: usize,
@@ -169,9 +174,9 @@ struct Resolver<'r, P> {
     out: Resolution,
 }
 
-impl<'r, P: Packages> Resolver<'r, P> {
+impl<'r, P: PackageSet> Resolver<'r, P> {
     /// Expands the patterns in `wanted` to package names and removes duplicates.
-    fn names(&mut self, wanted: &[&str]) -> Vec<String> {
+    fn expand_names(&mut self, wanted: &[&str]) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let mut names = Vec::new();
         for wanted in wanted {
@@ -195,7 +200,7 @@ impl<'r, P: Packages> Resolver<'r, P> {
         self.looks == 0 || self.out.packages.len() >= CHOSEN_MAX
     }
 
-    fn examine(&mut self, index: usize) -> Option<Package<'r>> {
+    fn load_package(&mut self, index: usize) -> Option<Package<'r>> {
         self.looks = self.looks.checked_sub(1)?;
         self.packages.package(index)
     }
@@ -204,18 +209,19 @@ impl<'r, P: Packages> Resolver<'r, P> {
     fn is_satisfied(&mut self, need: &Dependency<'_>) -> bool {
         let (index, family) = (self.index, self.family);
         need.any_of.iter().any(|relation| {
-            index.named(relation.name).any(|index| {
+            index.providers_of(relation.name).any(|index| {
                 self.chosen.contains(&index)
-                    && self.examine(index).is_some_and(|package| package.satisfies(family, relation))
+                    && self.load_package(index).is_some_and(|package| package.satisfies(family, relation))
             })
         })
     }
 
     /// Returns the best package that satisfies `relation` for a dependent package on `arch`.
-    fn best(&mut self, relation: &Relation<'_>, arch: &str) -> Option<usize> {
+    fn best_provider(&mut self, relation: &Relation<'_>, arch: &str) -> Option<usize> {
         let mut best: Option<(usize, Package<'r>)> = None;
-        for index in self.index.named(relation.name) {
-            let Some(package) = self.examine(index).filter(|package| package.satisfies(self.family, relation)) else {
+        for index in self.index.providers_of(relation.name) {
+            let Some(package) = self.load_package(index).filter(|package| package.satisfies(self.family, relation))
+            else {
                 continue;
             };
             if best.as_ref().is_none_or(|(_, best)| self.is_better(&package, best, relation.name, arch)) {
@@ -255,9 +261,9 @@ impl<'r, P: Packages> Resolver<'r, P> {
         Some((index, if self.family.is_arch_independent(own) { arch } else { own }))
     }
 
-    fn record_missing(&mut self, what: String, needed_by: Option<String>) {
+    fn record_missing(&mut self, dependency: String, needed_by: Option<String>) {
         match self.out.missing.len() < MISSING_MAX {
-            true => self.out.missing.push(MissingDependency { what, needed_by }),
+            true => self.out.missing.push(MissingDependency { dependency, needed_by }),
             false => self.out.is_truncated = true,
         }
     }

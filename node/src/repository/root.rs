@@ -6,17 +6,17 @@ use std::io::{self, Read};
 use sha2::{Digest as _, Sha256};
 
 use crate::content::{Algorithm, Digest, Url};
-use crate::family::images::digests::{sums, treeinfo};
+use crate::family::images::digests::{parse_checksum_file, parse_treeinfo};
 use crate::family::listing::{RepositoryDirs, signed_text};
 use crate::family::package::invalid_data;
-use crate::family::{Family, Listing, Metadata, is_checksum_file};
+use crate::family::{Family, Listing, MetadataFormat, is_checksum_file};
 
 /// Maximum size of a top-level metadata file, in bytes. Ubuntu's is smaller than 2 MB.
-const BYTES_MAX: u64 = 32 * 1024 * 1024;
+const TOP_LEVEL_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// The kind of content that a top-level metadata file describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RootKind {
+pub enum TopLevelKind {
     /// A package repository of the given family.
     Packages(Family),
     /// An installation tree, described by `.treeinfo`.
@@ -25,7 +25,7 @@ pub enum RootKind {
     Digests,
 }
 
-impl RootKind {
+impl TopLevelKind {
     /// Returns whether this metadata lists packages. The other kinds list images, which boot loaders request without
     /// reading the metadata. Those kinds therefore need no signature, and are served without waiting for the files that
     /// they list.
@@ -42,15 +42,15 @@ impl RootKind {
     }
 
     /// Returns the metadata rules of the package family, if there is one.
-    pub fn metadata(self) -> Option<&'static dyn Metadata> {
+    pub fn metadata(self) -> Option<&'static dyn MetadataFormat> {
         self.family()?.metadata()
     }
 }
 
 /// The kind of a top-level metadata file and the directories that it describes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RootLocation {
-    pub kind: RootKind,
+pub struct TopLevelLocation {
+    pub kind: TopLevelKind,
     /// The URL of the directory that contains the listed files, with a trailing slash.
     pub dir: String,
     /// The base URL of the packages, with a trailing slash.
@@ -58,42 +58,43 @@ pub struct RootLocation {
 }
 
 /// Returns the kind and directories of the top-level metadata at `url`, or `None` if `url` is any other file.
-pub fn locate(url: &Url) -> Option<RootLocation> {
+pub fn locate_top_level(url: &Url) -> Option<TopLevelLocation> {
     let text = url.as_str();
     if text.contains('?') {
         return None;
     }
     let (dir, name) = text.rsplit_once('/')?;
-    let of = |family: &Family| Some((RootKind::Packages(*family), family.metadata()?.root(dir, name)?));
+    let of =
+        |family: &Family| Some((TopLevelKind::Packages(*family), family.metadata()?.dirs_for_top_level(dir, name)?));
     let (kind, below) = Family::ALL.iter().find_map(of).or_else(|| match name {
-        ".treeinfo" | "treeinfo" => Some((RootKind::Tree, RepositoryDirs::all(dir))),
-        _ => is_checksum_file(url).then(|| (RootKind::Digests, RepositoryDirs::all(dir))),
+        ".treeinfo" | "treeinfo" => Some((TopLevelKind::Tree, RepositoryDirs::all(dir))),
+        _ => is_checksum_file(url).then(|| (TopLevelKind::Digests, RepositoryDirs::all(dir))),
     })?;
-    Some(RootLocation { kind, dir: format!("{}/", below.files), base: format!("{}/", below.packages) })
+    Some(TopLevelLocation { kind, dir: format!("{}/", below.files), base: format!("{}/", below.packages) })
 }
 
 /// Returns whether `url` is top-level metadata that refers to separate package indexes, rather than being the index
 /// itself.
 pub fn has_separate_indexes(url: &Url) -> bool {
-    locate(url).and_then(|place| place.kind.metadata()?.root_reader()).is_some()
+    locate_top_level(url).and_then(|place| place.kind.metadata()?.top_level_reader()).is_some()
 }
 
 /// For an optional file such as `InRelease` or `Release.gpg`, returns the top-level metadata that clients use when the
 /// repository lacks that file.
-pub fn fallback_root(url: &Url) -> Option<Url> {
+pub fn fallback_top_level(url: &Url) -> Option<Url> {
     let (dir, name) = url.as_str().rsplit_once('/')?;
-    let root = Family::ALL.iter().find_map(|family| family.metadata()?.fallback_root(name))?;
-    Url::parse(&format!("{dir}/{root}")).ok()
+    let top_level = Family::ALL.iter().find_map(|family| family.metadata()?.fallback_top_level(name))?;
+    Url::parse(&format!("{dir}/{top_level}")).ok()
 }
 
 /// Reads a whole top-level metadata file into memory.
 ///
 /// # Errors
-/// Fails if reading fails or the file is larger than `BYTES_MAX`.
+/// Fails if reading fails or the file is larger than `TOP_LEVEL_BYTES_MAX`.
 pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    content.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 <= BYTES_MAX {
+    content.take(TOP_LEVEL_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    match bytes.len() as u64 <= TOP_LEVEL_BYTES_MAX {
         true => Ok(bytes),
         false => Err(invalid_data("the top-level metadata exceeds the size limit")),
     }
@@ -103,18 +104,22 @@ pub fn bytes_of(content: impl Read) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Fails if `bytes` is not valid metadata of this kind.
-pub fn read(kind: RootKind, bytes: &[u8]) -> io::Result<Listing> {
+pub fn parse_top_level(kind: TopLevelKind, bytes: &[u8]) -> io::Result<Listing> {
     match kind {
-        RootKind::Packages(family) => match family.metadata().and_then(|metadata| metadata.root_reader()) {
+        TopLevelKind::Packages(family) => match family.metadata().and_then(|metadata| metadata.top_level_reader()) {
             Some(read) => read(bytes),
-            None => Ok(Listing { own: Digest::new(Algorithm::Sha256, &Sha256::digest(bytes)), ..Listing::default() }),
+            None => {
+                Ok(Listing { own_digest: Digest::new(Algorithm::Sha256, &Sha256::digest(bytes)), ..Listing::default() })
+            }
         },
-        RootKind::Tree => Ok(Listing { files: treeinfo(text(bytes)?)?, ..Listing::default() }),
-        RootKind::Digests => Ok(Listing { files: sums(text(signed_text(bytes)?)?)?, ..Listing::default() }),
+        TopLevelKind::Tree => Ok(Listing { files: parse_treeinfo(as_text(bytes)?)?, ..Listing::default() }),
+        TopLevelKind::Digests => {
+            Ok(Listing { files: parse_checksum_file(as_text(signed_text(bytes)?)?)?, ..Listing::default() })
+        }
     }
 }
 
-fn text(bytes: &[u8]) -> io::Result<&str> {
+fn as_text(bytes: &[u8]) -> io::Result<&str> {
     std::str::from_utf8(bytes).map_err(|_| invalid_data("the file is not valid UTF-8"))
 }
 
@@ -124,14 +129,15 @@ mod tests {
     use crate::family::listing::FILES_MAX;
     use proptest::prelude::*;
 
-    const REPOMD: RootKind = RootKind::Packages(Family::Rpm);
-    const RELEASE: RootKind = RootKind::Packages(Family::Deb);
+    const REPOMD: TopLevelKind = TopLevelKind::Packages(Family::Rpm);
+    const RELEASE: TopLevelKind = TopLevelKind::Packages(Family::Deb);
 
     const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     #[test]
     fn metadata_url_determines_the_repository_location() {
-        let of = |url: &str| locate(&Url::parse(url).unwrap()).map(|place| (place.kind, place.dir, place.base));
+        let of =
+            |url: &str| locate_top_level(&Url::parse(url).unwrap()).map(|place| (place.kind, place.dir, place.base));
         let rpm = "http://example.org/f/x86_64/".to_owned();
         assert_eq!(of("http://example.org/f/x86_64/repodata/repomd.xml"), Some((REPOMD, rpm.clone(), rpm)));
         assert_eq!(
@@ -146,12 +152,12 @@ mod tests {
         assert_eq!(of("http://example.org/flat/Release"), Some((RELEASE, flat.clone(), flat)));
         let beside = "http://example.org/core/os/x86_64/".to_owned();
         let of_database = of("http://example.org/core/os/x86_64/core.db");
-        assert_eq!(of_database, Some((RootKind::Packages(Family::Arch), beside.clone(), beside.clone())));
+        assert_eq!(of_database, Some((TopLevelKind::Packages(Family::Arch), beside.clone(), beside.clone())));
         let is_alone = |url: &str| !has_separate_indexes(&Url::parse(url).unwrap());
         assert!(is_alone("http://example.org/core.db") && !is_alone("http://example.org/flat/Release"));
         let of_index = of("http://example.org/core/os/x86_64/APKINDEX.tar.gz");
-        assert_eq!(of_index, Some((RootKind::Packages(Family::Alpine), beside.clone(), beside)));
-        for (list, kind) in [(".treeinfo", RootKind::Tree), ("SHA256SUMS", RootKind::Digests)] {
+        assert_eq!(of_index, Some((TopLevelKind::Packages(Family::Alpine), beside.clone(), beside)));
+        for (list, kind) in [(".treeinfo", TopLevelKind::Tree), ("SHA256SUMS", TopLevelKind::Digests)] {
             let url = format!("http://example.org/core/os/x86_64/{list}");
             assert!(is_alone(&url) && of(&url).is_some_and(|(found, ..)| found == kind), "{list}");
         }
@@ -171,7 +177,7 @@ mod tests {
 
     #[test]
     fn missing_inrelease_or_signature_falls_back_to_release() {
-        let of = |name: &str| fallback_root(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
+        let of = |name: &str| fallback_top_level(&Url::parse(&format!("http://example.org/d/dists/s/{name}")).unwrap());
         let release = Url::parse("http://example.org/d/dists/s/Release").unwrap();
         assert_eq!((of("InRelease"), of("Release.gpg")), (Some(release.clone()), Some(release)));
         assert_eq!((of("Release"), of("repomd.xml.asc"), of("core.db.sig")), (None, None, None));
@@ -191,17 +197,17 @@ mod tests {
             <data type="gone"><checksum type="sha256">{SHA}</checksum><location xml:base="http://a/" href="b"/><size>5</size></data></repomd>"#,
             sha1 = "a".repeat(40)
         );
-        let listing = read(REPOMD, text.as_bytes()).unwrap();
+        let listing = parse_top_level(REPOMD, text.as_bytes()).unwrap();
         let primary = format!("repodata/{SHA}-primary.xml.zst");
         assert_eq!(listing.published, Some(1_700_000_001));
-        assert_eq!(listing.lists, std::slice::from_ref(&primary));
+        assert_eq!(listing.package_indexes, std::slice::from_ref(&primary));
         assert_eq!(
             listing.files.keys().map(String::as_str).collect::<Vec<_>>(),
             [&*primary, "repodata/old.xml", "repodata/other.xml.gz"]
         );
         assert_eq!((listing.files[&primary].digest.hex(), listing.files[&primary].size), (SHA.to_owned(), Some(45)));
         for wrong in [&text[..text.len() - 9], "<html></html>", "", "<repomd>"] {
-            assert!(read(REPOMD, wrong.as_bytes()).is_err(), "{wrong:.40}");
+            assert!(parse_top_level(REPOMD, wrong.as_bytes()).is_err(), "{wrong:.40}");
         }
     }
 
@@ -214,16 +220,16 @@ mod tests {
         };
         let repomd = |name: &str| {
             let data = data("primary", &format!("repodata/{name}-primary.xml")) + &data("other", "repodata/other.xml");
-            read(REPOMD, format!("<repomd>{data}</repomd>").as_bytes()).unwrap()
+            parse_top_level(REPOMD, format!("<repomd>{data}</repomd>").as_bytes()).unwrap()
         };
         let (old, new) = (repomd("1"), repomd("2"));
-        assert_eq!(new.counterpart(&old, "repodata/1-primary.xml"), Some("repodata/2-primary.xml"));
-        assert_eq!(new.counterpart(&old, "repodata/other.xml"), Some("repodata/other.xml"));
-        assert_eq!(new.counterpart(&old, "repodata/none.xml"), None);
-        let release = |path: &str| read(RELEASE, format!("SHA256:\n {SHA} 5 {path}\n").as_bytes()).unwrap();
+        assert_eq!(new.counterpart_path(&old, "repodata/1-primary.xml"), Some("repodata/2-primary.xml"));
+        assert_eq!(new.counterpart_path(&old, "repodata/other.xml"), Some("repodata/other.xml"));
+        assert_eq!(new.counterpart_path(&old, "repodata/none.xml"), None);
+        let release = |path: &str| parse_top_level(RELEASE, format!("SHA256:\n {SHA} 5 {path}\n").as_bytes()).unwrap();
         let (old, new) = (release("a/Packages"), release("a/Packages"));
-        assert_eq!(new.counterpart(&old, "a/Packages"), Some("a/Packages"));
-        assert_eq!(release("b/Packages").counterpart(&old, "a/Packages"), None);
+        assert_eq!(new.counterpart_path(&old, "a/Packages"), Some("a/Packages"));
+        assert_eq!(release("b/Packages").counterpart_path(&old, "a/Packages"), None);
     }
 
     #[test]
@@ -234,18 +240,18 @@ mod tests {
              \x20{SHA} 4 main/i18n/Translation-en.bz2\n",
             md5 = "0".repeat(32)
         );
-        let listing = read(RELEASE, text.as_bytes()).unwrap();
+        let listing = parse_top_level(RELEASE, text.as_bytes()).unwrap();
         assert_eq!((listing.published, listing.files.len(), listing.by_hash), (Some(1_731_147_072), 4, true));
         assert_eq!(
-            listing.lists,
+            listing.package_indexes,
             ["main/binary-amd64/Packages", "main/binary-amd64/Packages.xz", "main/source/Sources.gz"]
         );
         let signed = format!(
             "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\n{text}-----BEGIN PGP SIGNATURE-----\n\nabc\n-----END PGP SIGNATURE-----\n"
         );
-        assert_eq!(read(RELEASE, signed.as_bytes()).unwrap(), listing);
+        assert_eq!(parse_top_level(RELEASE, signed.as_bytes()).unwrap(), listing);
         for wrong in [&signed[..signed.len() - 80], "Origin: x\n", "", "<html>", "SHA256:\n xx 1 a\n"] {
-            assert!(read(RELEASE, wrong.as_bytes()).is_err(), "{wrong:.40}");
+            assert!(parse_top_level(RELEASE, wrong.as_bytes()).is_err(), "{wrong:.40}");
         }
     }
 
@@ -256,9 +262,9 @@ mod tests {
             "MD5Sum:\n {md5} 0 Release\n {md5} 5 Packages.bz2\nSHA256:\n {SHA} 0 ./Release\n {SHA} 5 ./Packages.bz2\n\
              SHA512:\n {sha512} 5 Packages.bz2\n"
         );
-        let listing = read(RELEASE, text.as_bytes()).unwrap();
+        let listing = parse_top_level(RELEASE, text.as_bytes()).unwrap();
         assert_eq!(listing.files.keys().collect::<Vec<_>>(), ["Packages.bz2"]);
-        assert_eq!(listing.lists, ["Packages.bz2"]);
+        assert_eq!(listing.package_indexes, ["Packages.bz2"]);
         let by = Digest::from_hex(Algorithm::Sha512, &sha512).unwrap();
         assert_eq!(listing.same[&by], listing.files["Packages.bz2"].digest);
     }
@@ -309,17 +315,17 @@ mod tests {
 
         #[test]
         fn arbitrary_metadata_yields_safe_paths_or_error(text in pieces(), bytes in any::<Vec<u8>>()) {
-            for kind in Family::ALL.iter().map(|family| RootKind::Packages(*family)).chain([RootKind::Tree, RootKind::Digests]) {
+            for kind in Family::ALL.iter().map(|family| TopLevelKind::Packages(*family)).chain([TopLevelKind::Tree, TopLevelKind::Digests]) {
                 for bytes in [text.as_bytes(), &bytes] {
-                    let Ok(listing) = read(kind, bytes) else { continue };
+                    let Ok(listing) = parse_top_level(kind, bytes) else { continue };
                     prop_assert!(listing.files.len() <= FILES_MAX);
                     for path in listing.files.keys() {
                         let leads_out = path.split('/').any(|part| matches!(part, "" | "." | ".."));
                         prop_assert!(!leads_out, "{path}");
                     }
                     // Every package index must also appear among the files with digests.
-                    prop_assert!(listing.lists.iter().all(|path| listing.files.contains_key(path)));
-                    prop_assert_eq!(listing.counterpart(&listing, "nothing"), None);
+                    prop_assert!(listing.package_indexes.iter().all(|path| listing.files.contains_key(path)));
+                    prop_assert_eq!(listing.counterpart_path(&listing, "nothing"), None);
                 }
             }
         }

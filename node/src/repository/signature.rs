@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::root::locate;
+use super::root::locate_top_level;
 use crate::content::Url;
 use crate::family::SignatureLocation;
 use crate::os::process;
@@ -19,17 +19,17 @@ use crate::os::process;
 /// Maximum size of a keyring file, in bytes.
 const KEYRING_MAX: u64 = 16 * 1024 * 1024;
 
-const NO_PROGRAM: &str = "a keyring is configured, but neither gpgv nor sqv is installed. Install one of them";
+const NO_VERIFIER_MESSAGE: &str = "a keyring is configured, but neither gpgv nor sqv is installed. Install one of them";
 
 /// The programs that verify signatures, in the order of preference.
-const PROGRAMS: [(&str, &[&str]); 2] = [("gpgv", &["--quiet", "--status-fd", "2"]), ("sqv", &[])];
+const VERIFIERS: [(&str, &[&str]); 2] = [("gpgv", &["--quiet", "--status-fd", "2"]), ("sqv", &[])];
 
-/// A signed sample text with which [`self_test`] tests verification. `SAMPLE_KEY` is the matching public key.
-const SAMPLE: &[u8] = include_bytes!("signature/sample.asc");
-const SAMPLE_KEY: &str = include_str!("signature/sample_key.asc");
+/// A signed sample text with which [`self_test`] tests verification. `SELF_TEST_KEY` is the matching public key.
+const SELF_TEST_MESSAGE: &[u8] = include_bytes!("signature/sample.asc");
+const SELF_TEST_KEY: &str = include_str!("signature/sample_key.asc");
 
 /// Timeout for one run of the verification program.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const VERIFIER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The location of the signature for a top-level metadata file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,50 +41,51 @@ pub enum Signature {
 }
 
 impl Signature {
-    /// Returns where the signature for the top-level metadata at `root` is, or `None` if the node cannot verify it.
-    pub fn of(root: &Url) -> Option<Self> {
-        let name = root.as_str().rsplit('/').next()?;
-        match locate(root)?.kind.metadata()?.signature(name) {
+    /// Returns where the signature for the top-level metadata at `top_level` is, or `None` if the node cannot verify
+    /// it.
+    pub fn for_top_level(top_level: &Url) -> Option<Self> {
+        let name = top_level.as_str().rsplit('/').next()?;
+        match locate_top_level(top_level)?.kind.metadata()?.signature_location(name) {
             SignatureLocation::Inline => Some(Self::Inline),
-            SignatureLocation::Detached(ending) => Url::parse(&format!("{root}{ending}")).ok().map(Self::Detached),
+            SignatureLocation::Detached(ending) => Url::parse(&format!("{top_level}{ending}")).ok().map(Self::Detached),
             SignatureLocation::ByClients => None,
         }
     }
 
     /// Returns the URL of the top-level metadata for which `file` would be the detached signature.
-    pub fn root_of(file: &Url) -> Option<Url> {
+    pub fn top_level_of(file: &Url) -> Option<Url> {
         let text = file.as_str();
-        let root = Url::parse(&text[..text.rfind('.')?]).ok()?;
-        (Self::of(&root) == Some(Self::Detached(file.clone()))).then_some(root)
+        let top_level = Url::parse(&text[..text.rfind('.')?]).ok()?;
+        (Self::for_top_level(&top_level) == Some(Self::Detached(file.clone()))).then_some(top_level)
     }
 }
 
-/// Verifies top-level metadata against a detached `signature`, or against its inline signature if none is given. This
-/// blocks for up to `TIMEOUT`.
+/// Verifies top-level metadata against a detached `signature`, or against its inline signature if none is
+/// given. This blocks for up to `VERIFIER_TIMEOUT`.
 ///
 /// # Errors
 /// Returns a message that explains why the metadata cannot be trusted.
-pub fn verify(keyring: &Path, root: &[u8], signature: Option<&[u8]>) -> Result<(), String> {
-    let keys = keys(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
+pub fn verify(keyring: &Path, top_level: &[u8], signature: Option<&[u8]>) -> Result<(), String> {
+    let keys = read_keyring(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
     match signature {
-        Some(signature) => check(&[&keys], root, signature),
-        None => signed_text(root).and_then(|(text, signature)| check(&[&keys], &text, signature)),
+        Some(signature) => run_verifier(&[&keys], top_level, signature),
+        None => signed_text(top_level).and_then(|(text, signature)| run_verifier(&[&keys], &text, signature)),
     }
 }
 
 /// Checks that `text` was signed with a key in `keyrings`. The signature is always passed as a detached file, because
 /// all versions of `gpgv` and `sqv` support that.
-fn check(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String> {
+fn run_verifier(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String> {
     let memory = |bytes: &[u8]| {
-        in_memory(bytes).map_err(|error| format!("cannot allocate memory for the signature check: {error}"))
+        memory_file(bytes).map_err(|error| format!("cannot allocate memory for the signature check: {error}"))
     };
     let keyrings = keyrings.iter().map(|keys| memory(keys)).collect::<Result<Vec<_>, _>>()?;
     let (text, signature) = (memory(text)?, memory(signature)?);
     let path = |file: &OwnedFd| format!("/proc/self/fd/{}", file.as_raw_fd());
-    for (program, options) in PROGRAMS {
+    for (program, options) in VERIFIERS {
         let mut command = Command::new(program);
         command.args(options).args(keyrings.iter().map(|keys| format!("--keyring={}", path(keys))));
-        match process::run(command.args([path(&signature), path(&text)]), TIMEOUT) {
+        match process::run_with_timeout(command.args([path(&signature), path(&text)]), VERIFIER_TIMEOUT) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(format!("{program}: {error}")),
             Ok(ended) if ended.status.success() => return Ok(()),
@@ -93,21 +94,21 @@ fn check(keyrings: &[&[u8]], text: &[u8], signature: &[u8]) -> Result<(), String
                 if has_good_signature(&output) {
                     return Ok(());
                 }
-                let lines = output.lines().filter(|line| !line.is_empty() && !line.starts_with(STATUS));
+                let lines = output.lines().filter(|line| !line.is_empty() && !line.starts_with(GPG_STATUS_PREFIX));
                 return Err(lines.collect::<Vec<_>>().join("; ").chars().take(500).collect());
             }
         }
     }
-    Err(NO_PROGRAM.into())
+    Err(NO_VERIFIER_MESSAGE.into())
 }
 
 /// The prefix of the machine-readable status lines that `gpgv` prints.
-const STATUS: &str = "[GNUPG:] ";
+const GPG_STATUS_PREFIX: &str = "[GNUPG:] ";
 
 /// Returns whether the output of `gpgv` reports a good signature and no bad one. As in apt, one good signature is
 /// enough: distributions sign with both an old key and its successor, and a keyring may contain only one of them.
 fn has_good_signature(output: &str) -> bool {
-    let words = || output.lines().filter_map(|line| line.strip_prefix(STATUS)?.split(' ').next());
+    let words = || output.lines().filter_map(|line| line.strip_prefix(GPG_STATUS_PREFIX)?.split(' ').next());
     words().any(|word| word == "GOODSIG") && !words().any(|word| word == "BADSIG")
 }
 
@@ -116,30 +117,31 @@ fn has_good_signature(output: &str) -> bool {
 /// # Errors
 /// Returns a message that explains why verification is not possible.
 pub fn self_test(keyring: &Path) -> Result<(), String> {
-    let keys = keys(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
+    let keys = read_keyring(keyring).map_err(|error| format!("the keyring {}: {error}", keyring.display()))?;
     if keys.is_empty() {
         return Err(format!("the keyring {} has no keys", keyring.display()));
     }
-    let sample = dearmoured(SAMPLE_KEY).map_err(|error| error.to_string())?;
-    let (text, signature) = signed_text(SAMPLE)?;
-    check(&[&keys, &sample], &text, signature)
+    let sample = dearmour(SELF_TEST_KEY).map_err(|error| error.to_string())?;
+    let (text, signature) = signed_text(SELF_TEST_MESSAGE)?;
+    run_verifier(&[&keys, &sample], &text, signature)
         .map_err(|why| format!("signatures cannot be checked with {}: {why}", keyring.display()))
 }
 
 /// Splits a cleartext-signed message (RFC 9580, section 7) into its text and signature. Any other content is an error.
-fn signed_text(root: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
-    const BEGIN: &[u8] = b"-----BEGIN PGP SIGNED MESSAGE-----\n";
-    const SIGNATURE: &[u8] = b"\n-----BEGIN PGP SIGNATURE-----";
-    const END: &[u8] = b"-----END PGP SIGNATURE-----";
+fn signed_text(top_level: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
+    const BEGIN_MESSAGE_LINE: &[u8] = b"-----BEGIN PGP SIGNED MESSAGE-----\n";
+    const BEGIN_SIGNATURE_LINE: &[u8] = b"\n-----BEGIN PGP SIGNATURE-----";
+    const END_SIGNATURE_LINE: &[u8] = b"-----END PGP SIGNATURE-----";
     let places = |what: &'static [u8]| {
-        root.windows(what.len()).enumerate().filter(move |(_, window)| *window == what).map(|(at, _)| at)
+        top_level.windows(what.len()).enumerate().filter(move |(_, window)| *window == what).map(|(at, _)| at)
     };
-    let is_whole = root.starts_with(BEGIN) && root.trim_ascii_end().ends_with(END);
-    let is_one = places(BEGIN).count() == 1 && places(END).count() == 1;
-    let at = places(SIGNATURE).next().filter(|at| is_whole && is_one && *at >= BEGIN.len());
+    let is_whole =
+        top_level.starts_with(BEGIN_MESSAGE_LINE) && top_level.trim_ascii_end().ends_with(END_SIGNATURE_LINE);
+    let is_one = places(BEGIN_MESSAGE_LINE).count() == 1 && places(END_SIGNATURE_LINE).count() == 1;
+    let at = places(BEGIN_SIGNATURE_LINE).next().filter(|at| is_whole && is_one && *at >= BEGIN_MESSAGE_LINE.len());
     let at = at.ok_or("the file must contain exactly one signed message and nothing else")?;
     // The headers before the first empty line are not signed, so only `Hash` is permitted.
-    let mut lines = root[BEGIN.len()..at].split(|byte| *byte == b'\n');
+    let mut lines = top_level[BEGIN_MESSAGE_LINE.len()..at].split(|byte| *byte == b'\n');
     while let Some(line) = lines.next().filter(|line| !line.trim_ascii().is_empty()) {
         if !line.starts_with(b"Hash: ") {
             return Err("the file has unsigned headers before the signed text".into());
@@ -151,10 +153,10 @@ fn signed_text(root: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
         let line = &line[..length];
         line.strip_prefix(b"- ").unwrap_or(line).to_vec()
     };
-    Ok((lines.map(line).collect::<Vec<_>>().join(&b"\r\n"[..]), &root[at + 1..]))
+    Ok((lines.map(line).collect::<Vec<_>>().join(&b"\r\n"[..]), &top_level[at + 1..]))
 }
 
-fn in_memory(bytes: &[u8]) -> io::Result<OwnedFd> {
+fn memory_file(bytes: &[u8]) -> io::Result<OwnedFd> {
     // Close-on-exec is not set, because the verification program must inherit this file descriptor.
     let file = memfd_create("imirror", MemfdFlags::empty())?;
     File::from(file.try_clone()?).write_all(bytes)?;
@@ -162,20 +164,20 @@ fn in_memory(bytes: &[u8]) -> io::Result<OwnedFd> {
 }
 
 /// Loads a keyring in binary form, because `gpgv` cannot read ASCII armour (RFC 9580 6.2).
-fn keys(path: &Path) -> io::Result<Vec<u8>> {
+fn read_keyring(path: &Path) -> io::Result<Vec<u8>> {
     if std::fs::metadata(path)?.len() > KEYRING_MAX {
         return Err(io::Error::other("the file is too large to be a keyring"));
     }
     let bytes = std::fs::read(path)?;
     match std::str::from_utf8(&bytes).ok().filter(|text| text.contains(KEY_BLOCK)) {
-        Some(text) => dearmoured(text),
+        Some(text) => dearmour(text),
         None => Ok(bytes),
     }
 }
 
 const KEY_BLOCK: &str = "-----BEGIN PGP PUBLIC KEY BLOCK-----";
 
-fn dearmoured(text: &str) -> io::Result<Vec<u8>> {
+fn dearmour(text: &str) -> io::Result<Vec<u8>> {
     let mut keys = Vec::new();
     for block in text.split(KEY_BLOCK).skip(1) {
         let body = block.split("-----END").next().unwrap_or_default();
@@ -198,18 +200,18 @@ mod tests {
 
     #[test]
     fn signature_location_follows_from_metadata_url() {
-        assert_eq!(Signature::of(&url("dists/s/InRelease")), Some(Signature::Inline));
-        for (root, beside) in [
+        assert_eq!(Signature::for_top_level(&url("dists/s/InRelease")), Some(Signature::Inline));
+        for (top_level, beside) in [
             ("dists/s/Release", "dists/s/Release.gpg"),
             ("repodata/repomd.xml", "repodata/repomd.xml.asc"),
             ("core/os/core.db", "core/os/core.db.sig"),
         ] {
-            assert_eq!(Signature::of(&url(root)), Some(Signature::Detached(url(beside))));
-            assert_eq!(Signature::root_of(&url(beside)), Some(url(root)));
+            assert_eq!(Signature::for_top_level(&url(top_level)), Some(Signature::Detached(url(beside))));
+            assert_eq!(Signature::top_level_of(&url(beside)), Some(url(top_level)));
         }
-        assert_eq!(Signature::of(&url("main/x86_64/APKINDEX.tar.gz")), None);
+        assert_eq!(Signature::for_top_level(&url("main/x86_64/APKINDEX.tar.gz")), None);
         for file in ["dists/s/Release", "pool/a_1.dsc.asc", "a-1-1-any.pkg.tar.zst.sig"] {
-            assert_eq!(Signature::root_of(&url(file)), None, "{file}");
+            assert_eq!(Signature::top_level_of(&url(file)), None, "{file}");
         }
     }
 
@@ -235,7 +237,8 @@ mod tests {
 
     #[test]
     fn one_good_signature_is_enough() {
-        let said = |words: &[&str]| words.iter().map(|word| format!("{STATUS}{word} 0123 x\n")).collect::<String>();
+        let said =
+            |words: &[&str]| words.iter().map(|word| format!("{GPG_STATUS_PREFIX}{word} 0123 x\n")).collect::<String>();
         assert!(has_good_signature(&said(&["GOODSIG", "VALIDSIG", "NO_PUBKEY"])));
         for words in [&["NO_PUBKEY"][..], &["EXPKEYSIG", "VALIDSIG"], &["GOODSIG", "BADSIG"], &[]] {
             assert!(!has_good_signature(&said(words)), "{words:?}");
@@ -249,10 +252,10 @@ mod tests {
         let path = dir.path().join("keys");
         let block = "-----BEGIN PGP PUBLIC KEY BLOCK-----\nComment: x\n\naGVs\nbG8=\n=AbCd\n-----END PGP PUBLIC KEY BLOCK-----\n";
         std::fs::write(&path, block.repeat(2)).unwrap();
-        assert_eq!(keys(&path).unwrap(), b"hellohello");
+        assert_eq!(read_keyring(&path).unwrap(), b"hellohello");
         std::fs::write(&path, [0x99, 1, 2]).unwrap();
-        assert_eq!(keys(&path).unwrap(), [0x99, 1, 2]);
+        assert_eq!(read_keyring(&path).unwrap(), [0x99, 1, 2]);
         std::fs::write(&path, block.replace("aGVs", "!")).unwrap();
-        assert!(keys(&path).is_err());
+        assert!(read_keyring(&path).is_err());
     }
 }

@@ -15,10 +15,10 @@ const HEADER_MAX: u64 = 32 * 1024 * 1024;
 /// Maximum chunk size in bytes. The zchunk tool never creates chunks larger than 10 MB.
 const CHUNK_MAX: usize = 32 * 1024 * 1024;
 
-/// The header flag for optional elements, which can be skipped. The next flag, `EXPANDED_SUMS`, means that each chunk
-/// also has a checksum of its decompressed data.
+/// The header flag for optional elements, which can be skipped. The next flag, `UNCOMPRESSED_CHECKSUMS_FLAG`, means
+/// that each chunk also has a checksum of its decompressed data.
 const OPTIONAL_ELEMENTS: u64 = 1 << 1;
-const EXPANDED_SUMS: u64 = 1 << 2;
+const UNCOMPRESSED_CHECKSUMS_FLAG: u64 = 1 << 2;
 
 /// The compressed and decompressed sizes of a chunk, in bytes.
 struct Chunk {
@@ -27,7 +27,7 @@ struct Chunk {
 }
 
 /// A reader that yields the decompressed content of a zchunk file.
-pub(super) struct Zchunk<R> {
+pub(super) struct ZchunkReader<R> {
     input: R,
     /// `None` if the chunks are not compressed.
     decompressor: Option<Decompressor<'static>>,
@@ -38,7 +38,7 @@ pub(super) struct Zchunk<R> {
     at: usize,
 }
 
-impl<R: Read> Zchunk<R> {
+impl<R: Read> ZchunkReader<R> {
     /// Reads the header, including the magic number, and the compression dictionary.
     ///
     /// # Errors
@@ -46,18 +46,18 @@ impl<R: Read> Zchunk<R> {
     pub(super) fn new(mut input: R) -> io::Result<Self> {
         let mut magic = [0; MAGIC.len()];
         input.read_exact(&mut magic)?;
-        let sum = checksum_length(number(&mut input)?)?;
-        let length = number(&mut input)?;
+        let sum = checksum_length(read_varint(&mut input)?)?;
+        let length = read_varint(&mut input)?;
         if magic != MAGIC || length > HEADER_MAX {
             return Err(invalid_data("the header is invalid"));
         }
-        skip(&mut input, sum)?;
+        skip_bytes(&mut input, sum)?;
         let mut header = Vec::new();
         input.by_ref().take(length).read_to_end(&mut header)?;
         if header.len() as u64 != length {
             return Err(invalid_data("the header is truncated"));
         }
-        let (is_compressed, chunks) = index(&mut &header[..], sum)?;
+        let (is_compressed, chunks) = parse_chunk_index(&mut &header[..], sum)?;
         let mut file = Self {
             input,
             decompressor: None,
@@ -98,7 +98,7 @@ impl<R: Read> Zchunk<R> {
     }
 }
 
-impl<R: Read> Read for Zchunk<R> {
+impl<R: Read> Read for ZchunkReader<R> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         while self.at == self.decompressed.len() {
             let Some(chunk) = self.chunks.next() else { return Ok(0) };
@@ -111,33 +111,34 @@ impl<R: Read> Read for Zchunk<R> {
 }
 
 /// Parses the header. Returns whether the chunks are compressed, and their sizes.
-fn index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
-    skip(header, sum)?;
-    let flags = number(header)?;
-    if flags & !(OPTIONAL_ELEMENTS | EXPANDED_SUMS) != 0 {
+fn parse_chunk_index(header: &mut &[u8], sum: u64) -> io::Result<(bool, Vec<Chunk>)> {
+    skip_bytes(header, sum)?;
+    let flags = read_varint(header)?;
+    if flags & !(OPTIONAL_ELEMENTS | UNCOMPRESSED_CHECKSUMS_FLAG) != 0 {
         return Err(invalid_data("the header has unknown flags"));
     }
-    let is_compressed = match number(header)? {
+    let is_compressed = match read_varint(header)? {
         0 => false,
         2 => true,
         _ => return Err(invalid_data("unknown compression type")),
     };
     if flags & OPTIONAL_ELEMENTS != 0 {
-        for _ in 0..number(header)? {
-            number(header)?;
-            let length = number(header)?;
-            skip(header, length)?;
+        for _ in 0..read_varint(header)? {
+            read_varint(header)?;
+            let length = read_varint(header)?;
+            skip_bytes(header, length)?;
         }
     }
-    let length = usize::try_from(number(header)?).ok().filter(|length| *length <= header.len());
+    let length = usize::try_from(read_varint(header)?).ok().filter(|length| *length <= header.len());
     let mut index = &header[..length.ok_or_else(|| invalid_data("the header is truncated"))?];
-    let sums = checksum_length(number(&mut index)?)? * if flags & EXPANDED_SUMS == 0 { 1 } else { 2 };
-    let _count = number(&mut index)?;
+    let sums =
+        checksum_length(read_varint(&mut index)?)? * if flags & UNCOMPRESSED_CHECKSUMS_FLAG == 0 { 1 } else { 2 };
+    let _count = read_varint(&mut index)?;
     let mut chunks = Vec::new();
     while !index.is_empty() {
-        skip(&mut index, sums)?;
+        skip_bytes(&mut index, sums)?;
         let mut length = || {
-            usize::try_from(number(&mut index)?)
+            usize::try_from(read_varint(&mut index)?)
                 .ok()
                 .filter(|n| *n <= CHUNK_MAX)
                 .ok_or_else(|| invalid_data("a chunk is too long"))
@@ -160,7 +161,7 @@ fn checksum_length(kind: u64) -> io::Result<u64> {
 
 /// Reads a variable-length integer with seven bits per byte, least significant first. The last byte has its top bit
 /// set.
-fn number(input: &mut impl Read) -> io::Result<u64> {
+fn read_varint(input: &mut impl Read) -> io::Result<u64> {
     let mut number = 0u64;
     for shift in (0..63).step_by(7) {
         let mut byte = [0];
@@ -173,15 +174,15 @@ fn number(input: &mut impl Read) -> io::Result<u64> {
     Err(invalid_data("an integer is not terminated"))
 }
 
-fn skip(input: &mut impl Read, length: u64) -> io::Result<()> {
+fn skip_bytes(input: &mut impl Read, length: u64) -> io::Result<()> {
     match io::copy(&mut input.take(length), &mut io::sink())? == length {
         true => Ok(()),
         false => Err(invalid_data("the header is truncated")),
     }
 }
 
-fn invalid_data(what: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("zchunk: {what}"))
+fn invalid_data(message: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("zchunk: {message}"))
 }
 
 #[cfg(test)]
@@ -190,7 +191,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    fn written(mut number: usize) -> Vec<u8> {
+    fn encode_varint(mut number: usize) -> Vec<u8> {
         let mut bytes = Vec::new();
         while number > 0x7f {
             bytes.push((number & 0x7f) as u8);
@@ -203,7 +204,7 @@ pub(super) mod tests {
     /// Builds a zchunk file from `pieces`. The first piece is the dictionary.
     pub(in crate::repository) fn zchunk(flags: u64, is_compressed: bool, pieces: &[&[u8]]) -> Vec<u8> {
         let mut compressor = zstd::bulk::Compressor::new(3).unwrap();
-        let (mut index, mut data) = ([written(3), written(pieces.len())].concat(), Vec::new());
+        let (mut index, mut data) = ([encode_varint(3), encode_varint(pieces.len())].concat(), Vec::new());
         for (i, piece) in pieces.iter().enumerate() {
             let packed = match (piece.is_empty(), is_compressed) {
                 (true, _) => Vec::new(),
@@ -213,22 +214,29 @@ pub(super) mod tests {
             if i == 0 {
                 compressor = zstd::bulk::Compressor::with_dictionary(3, piece).unwrap();
             }
-            index.extend(vec![7; if flags & EXPANDED_SUMS == 0 { 16 } else { 32 }]);
-            index.extend([written(packed.len()), written(piece.len())].concat());
+            index.extend(vec![7; if flags & UNCOMPRESSED_CHECKSUMS_FLAG == 0 { 16 } else { 32 }]);
+            index.extend([encode_varint(packed.len()), encode_varint(piece.len())].concat());
             data.extend(packed);
         }
-        let elements = [written(1), written(0), written(3), b"abc".to_vec()].concat();
+        let elements = [encode_varint(1), encode_varint(0), encode_varint(3), b"abc".to_vec()].concat();
         let elements = if flags & OPTIONAL_ELEMENTS == 0 { Vec::new() } else { elements };
-        let compression = written(if is_compressed { 2 } else { 0 });
-        let header =
-            [vec![1; 32], written(flags as usize), compression, elements, written(index.len()), index, written(0)]
-                .concat();
-        [MAGIC.to_vec(), written(1), written(header.len()), vec![2; 32], header, data].concat()
+        let compression = encode_varint(if is_compressed { 2 } else { 0 });
+        let header = [
+            vec![1; 32],
+            encode_varint(flags as usize),
+            compression,
+            elements,
+            encode_varint(index.len()),
+            index,
+            encode_varint(0),
+        ]
+        .concat();
+        [MAGIC.to_vec(), encode_varint(1), encode_varint(header.len()), vec![2; 32], header, data].concat()
     }
 
-    fn read(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    fn decompress_all(bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut expanded = Vec::new();
-        Zchunk::new(bytes)?.read_to_end(&mut expanded)?;
+        ZchunkReader::new(bytes)?.read_to_end(&mut expanded)?;
         Ok(expanded)
     }
 
@@ -236,35 +244,35 @@ pub(super) mod tests {
     fn chunks_are_decompressed_in_order() {
         let long = b"some words of a dictionary ".repeat(1000);
         let pieces: [&[u8]; 4] = [b"", b"one", b"", &long];
-        for (flags, is_compressed) in [(0, true), (0, false), (OPTIONAL_ELEMENTS | EXPANDED_SUMS, true)] {
+        for (flags, is_compressed) in [(0, true), (0, false), (OPTIONAL_ELEMENTS | UNCOMPRESSED_CHECKSUMS_FLAG, true)] {
             let file = zchunk(flags, is_compressed, &pieces);
-            assert_eq!(read(&file).unwrap(), pieces.concat());
+            assert_eq!(decompress_all(&file).unwrap(), pieces.concat());
             for end in [0, 4, 6, 30, 60, 100, file.len() - 1] {
-                assert!(read(&file[..end]).is_err(), "{end}");
+                assert!(decompress_all(&file[..end]).is_err(), "{end}");
             }
         }
         let dictionary: [&[u8]; 3] = [&long, b"words of a dictionary", b"some words"];
         for is_compressed in [true, false] {
-            assert_eq!(read(&zchunk(0, is_compressed, &dictionary)).unwrap(), dictionary[1..].concat());
+            assert_eq!(decompress_all(&zchunk(0, is_compressed, &dictionary)).unwrap(), dictionary[1..].concat());
         }
-        assert!(read(&zchunk(1, true, &pieces)).is_err(), "streams are not known");
-        assert!(read(&zchunk(0, true, &[])).is_err());
+        assert!(decompress_all(&zchunk(1, true, &pieces)).is_err(), "streams are not known");
+        assert!(decompress_all(&zchunk(0, true, &[])).is_err());
     }
 
     #[test]
     fn file_from_createrepo_is_decompressed() {
         // This is the package index of an empty repository, written by createrepo_c 0.20 with zchunk 1.2.
-        const LIST: &str = "005a434b3181dd1e09ebe67604c2e01efe83ca46cf562d4e4c966f7562151df00ad1f41f98c39094b39e556314b90e75dd1c4752f60359dbe6d4e965\
+        const SAMPLE_INDEX_HEX: &str = "005a434b3181dd1e09ebe67604c2e01efe83ca46cf562d4e4c966f7562151df00ad1f41f98c39094b39e556314b90e75dd1c4752f60359dbe6d4e965\
          bb1de015b5be7d0ca131438082b98383000000000000000000000000000000008080126a4a3cf8b4c8be8d75b1b4172c1aa1f51c81ceea48d68e91e1\
          1a3a8d9f54a484f950948b8028b52ffd209c650300d2c6171a70b73a086d5a2b71db5f326f95000139461c96c0b220f9ff0d3804f2e249aea296a5a0\
          39c3c8301aefc7fc164294edd985b2536937879001e7343cc9765c8d9a8aa9b97c104872016040283c29ddd85bbde6c5093cf56b32eec138aec91103\
          1005759088d949c41928b52ffd200b5900003c2f6d657461646174613e";
-        let bytes: Vec<u8> = LIST
+        let bytes: Vec<u8> = SAMPLE_INDEX_HEX
             .as_bytes()
             .chunks(2)
             .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap())
             .collect();
-        let text = String::from_utf8(read(&bytes).unwrap()).unwrap();
+        let text = String::from_utf8(decompress_all(&bytes).unwrap()).unwrap();
         assert!(text.starts_with("<?xml") && text.ends_with("packages=\"0\">\n</metadata>"), "{text}");
     }
 
@@ -275,8 +283,8 @@ pub(super) mod tests {
             let from = at.index(file.len());
             let end = (from + with.len()).min(file.len());
             file[from..end].copy_from_slice(&with[..end - from]);
-            let _ = read(&file);
-            let _ = read(&[MAGIC, &with].concat());
+            let _ = decompress_all(&file);
+            let _ = decompress_all(&[MAGIC, &with].concat());
         }
     }
 }

@@ -24,7 +24,7 @@ pub struct ExchangeTimes {
 ///
 /// A `Date` in the future indicates clock skew and counts as an age of zero.
 pub(super) fn initial_age(headers: &HeaderMap, exchange: ExchangeTimes) -> Duration {
-    let apparent = date(headers, DATE).map_or(Duration::ZERO, |date| exchange.responded_at.since(date));
+    let apparent = date_header(headers, DATE).map_or(Duration::ZERO, |date| exchange.responded_at.since(date));
     let on_the_way = exchange.responded_at.since(exchange.requested_at);
     let corrected = age_header(headers).saturating_add(on_the_way);
     Duration::from_secs(apparent.max(corrected).as_secs().min(DELTA_SECONDS_MAX))
@@ -39,8 +39,8 @@ pub fn current_age(headers: &HeaderMap, confirmed_at: Timestamp, now: Timestamp)
 
 /// Returns the freshness lifetime for a shared cache (RFC 9111 4.2.1): the explicit lifetime if there is one, and
 /// otherwise a heuristic one where that is permitted.
-pub fn lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
-    let control = Directives::of_response(headers);
+pub fn freshness_lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
+    let control = Directives::from_response(headers);
     explicit_lifetime(&control, headers).unwrap_or_else(|| heuristic_lifetime(status, &control, headers))
 }
 
@@ -49,7 +49,7 @@ pub fn lifetime(status: StatusCode, headers: &HeaderMap) -> Duration {
 /// is the only lifetime given, because it is better than a heuristic.
 pub(super) fn explicit_lifetime(control: &Directives, headers: &HeaderMap) -> Option<Duration> {
     let explicit = control.seconds("s-maxage").or_else(|| control.seconds("max-age")).or_else(|| {
-        headers.contains_key(EXPIRES).then(|| match (date(headers, EXPIRES), date(headers, DATE)) {
+        headers.contains_key(EXPIRES).then(|| match (date_header(headers, EXPIRES), date_header(headers, DATE)) {
             (Some(expires), Some(date)) => expires.since(date),
             _ => Duration::ZERO,
         })
@@ -63,7 +63,7 @@ fn heuristic_lifetime(status: StatusCode, control: &Directives, headers: &Header
     if !is_heuristically_cacheable(status) && !control.has("public") {
         return Duration::ZERO;
     }
-    match (date(headers, LAST_MODIFIED), date(headers, DATE)) {
+    match (date_header(headers, LAST_MODIFIED), date_header(headers, DATE)) {
         (Some(modified), Some(date)) => (date.since(modified) / 10).min(HEURISTIC_LIFETIME_MAX),
         _ => Duration::ZERO,
     }
@@ -82,8 +82,8 @@ pub(super) fn age_header(headers: &HeaderMap) -> Duration {
     first.and_then(|text| delta_seconds(text.trim())).unwrap_or_default()
 }
 
-fn date(headers: &HeaderMap, name: HeaderName) -> Option<Timestamp> {
-    version::date(headers, name).map(Timestamp::from_system_time)
+fn date_header(headers: &HeaderMap, name: HeaderName) -> Option<Timestamp> {
+    version::date_header(headers, name).map(Timestamp::from_system_time)
 }
 
 #[cfg(test)]
@@ -98,9 +98,9 @@ mod tests {
             (&[("cache-control", "max-age=600"), ("cdn-cache-control", "max-age=60")], 60),
             (&[("cache-control", "max-age=60"), ("cdn-cache-control", "max-age=600")], 60),
         ] {
-            assert_eq!(lifetime(StatusCode::OK, &headers(pairs)).as_secs(), seconds, "{pairs:?}");
+            assert_eq!(freshness_lifetime(StatusCode::OK, &headers(pairs)).as_secs(), seconds, "{pairs:?}");
         }
-        let control = |pairs| Directives::of_response(&headers(pairs));
+        let control = |pairs| Directives::from_response(&headers(pairs));
         assert!(control(&[("cache-control", "max-age=60"), ("cdn-cache-control", "no-store")]).has("no-store"));
         assert!(control(&[("cache-control", "no-store"), ("cdn-cache-control", "public")]).has("no-store"));
     }
@@ -160,31 +160,31 @@ mod tests {
 
     #[test]
     fn explicit_lifetime_takes_precedence_over_heuristic_rfc9111_4_2_1() {
-        const ONE: &str = "Mon, 02 Jan 2023 13:00:00 GMT";
-        const ELEVEN: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
+        const ONE_PM: &str = "Mon, 02 Jan 2023 13:00:00 GMT";
+        const ELEVEN_AM: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
         const TEN_YEARS_AGO: &str = "Wed, 02 Jan 2013 12:00:00 GMT";
         let ok = StatusCode::OK;
         for (status, pairs, life) in [
             (ok, &[("cache-control", "max-age=60")][..], 60),
             (ok, &[("cache-control", "s-maxage=5, max-age=60")], 5),
-            (ok, &[("cache-control", "max-age=60"), ("expires", ONE), ("date", NOON)], 60),
-            (ok, &[("expires", ONE), ("date", NOON)], 3600),
-            (ok, &[("expires", ELEVEN), ("date", NOON)], 0),
-            (ok, &[("expires", "0"), ("date", NOON), ("last-modified", ELEVEN)], 0),
-            (ok, &[("expires", ONE), ("expires", ELEVEN), ("date", NOON)], 0),
-            (ok, &[("cache-control", "max-age=soon"), ("last-modified", ELEVEN), ("date", NOON)], 0),
+            (ok, &[("cache-control", "max-age=60"), ("expires", ONE_PM), ("date", NOON)], 60),
+            (ok, &[("expires", ONE_PM), ("date", NOON)], 3600),
+            (ok, &[("expires", ELEVEN_AM), ("date", NOON)], 0),
+            (ok, &[("expires", "0"), ("date", NOON), ("last-modified", ELEVEN_AM)], 0),
+            (ok, &[("expires", ONE_PM), ("expires", ELEVEN_AM), ("date", NOON)], 0),
+            (ok, &[("cache-control", "max-age=soon"), ("last-modified", ELEVEN_AM), ("date", NOON)], 0),
             (ok, &[("cache-control", "max-age=99999999999")], 1 << 31),
             // These cases cover heuristic lifetimes (RFC 9111 4.2.2).
-            (ok, &[("last-modified", ELEVEN), ("date", NOON)], 360),
+            (ok, &[("last-modified", ELEVEN_AM), ("date", NOON)], 360),
             (ok, &[("last-modified", TEN_YEARS_AGO), ("date", NOON)], 86400),
-            (ok, &[("last-modified", ONE), ("date", NOON)], 0),
+            (ok, &[("last-modified", ONE_PM), ("date", NOON)], 0),
             (ok, &[("date", NOON)], 0),
-            (StatusCode::NOT_FOUND, &[("last-modified", ELEVEN), ("date", NOON)], 360),
-            (StatusCode::FOUND, &[("last-modified", ELEVEN), ("date", NOON)], 0),
-            (StatusCode::FOUND, &[("cache-control", "public"), ("last-modified", ELEVEN), ("date", NOON)], 360),
+            (StatusCode::NOT_FOUND, &[("last-modified", ELEVEN_AM), ("date", NOON)], 360),
+            (StatusCode::FOUND, &[("last-modified", ELEVEN_AM), ("date", NOON)], 0),
+            (StatusCode::FOUND, &[("cache-control", "public"), ("last-modified", ELEVEN_AM), ("date", NOON)], 360),
             (StatusCode::FOUND, &[("cache-control", "max-age=60")], 60),
         ] {
-            assert_eq!(lifetime(status, &headers(pairs)), seconds(life), "{status} {pairs:?}");
+            assert_eq!(freshness_lifetime(status, &headers(pairs)), seconds(life), "{status} {pairs:?}");
         }
     }
 

@@ -17,27 +17,28 @@ pub struct Directives(Vec<(String, Option<String>)>);
 impl Directives {
     /// Parses a message's `Cache-Control` headers, skipping members without a name. Quoted strings can contain
     /// non-ASCII bytes (RFC 9110 5.6.4), so lines are decoded lossily: rejecting a line could hide a `no-store` in it.
-    pub fn of(headers: &HeaderMap) -> Self {
-        Self::in_lines(headers, CACHE_CONTROL)
+    pub fn from_headers(headers: &HeaderMap) -> Self {
+        Self::from_lines(headers, CACHE_CONTROL)
     }
 
     /// Parses the directives addressed to the origin's CDN (`CDN-Cache-Control`, RFC 9213).
     pub fn for_cdns(headers: &HeaderMap) -> Self {
-        Self::in_lines(headers, HeaderName::from_static("cdn-cache-control"))
+        Self::from_lines(headers, HeaderName::from_static("cdn-cache-control"))
     }
 
-    /// Works like [`Self::of`] for a response, and adds `no-cache`, `no-store` and `private` from `CDN-Cache-Control`.
-    /// Restrictions on the origin's CDN also apply to this cache, but permissions for the CDN do not.
-    pub fn of_response(headers: &HeaderMap) -> Self {
-        let mut all = Self::of(headers);
+    /// Works like [`Self::from_headers`] for a response, and adds `no-cache`, `no-store` and `private` from
+    /// `CDN-Cache-Control`. Restrictions on the origin's CDN also apply to this cache, but permissions for the CDN do
+    /// not.
+    pub fn from_response(headers: &HeaderMap) -> Self {
+        let mut all = Self::from_headers(headers);
         let forbidding = |name: &str| matches!(name, "no-cache" | "no-store" | "private");
         all.0.extend(Self::for_cdns(headers).0.into_iter().filter(|(name, _)| forbidding(name)));
         all
     }
 
-    fn in_lines(headers: &HeaderMap, name: HeaderName) -> Self {
+    fn from_lines(headers: &HeaderMap, name: HeaderName) -> Self {
         let lines = headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-        Self(lines.flat_map(|line| members(&line).filter_map(directive).collect::<Vec<_>>()).collect())
+        Self(lines.flat_map(|line| list_members(&line).filter_map(parse_directive).collect::<Vec<_>>()).collect())
     }
 
     pub fn has(&self, name: &str) -> bool {
@@ -45,7 +46,7 @@ impl Directives {
     }
 
     /// Returns whether the directive is present without an argument, in which case it applies to the whole message.
-    pub fn has_bare(&self, name: &str) -> bool {
+    pub fn has_without_argument(&self, name: &str) -> bool {
         self.0.iter().any(|(n, argument)| n == name && argument.as_deref().unwrap_or_default().is_empty())
     }
 
@@ -71,24 +72,24 @@ pub fn delta_seconds(text: &str) -> Option<Duration> {
 
 /// Splits a comma-separated header value, ignoring commas in quoted strings (RFC 9110 5.6.1, 5.6.4). If a quote is
 /// never closed, every comma is a separator, so that the quote cannot hide a `no-store`.
-pub fn members(list: &str) -> impl Iterator<Item = &str> {
-    split(list, Quotes { escapes: true, ..Quotes::default() })
+pub fn list_members(list: &str) -> impl Iterator<Item = &str> {
+    split_list(list, QuoteState { escapes: true, ..QuoteState::default() })
 }
 
 /// Splits a list of entity tags. A backslash is an ordinary character in an entity tag (RFC 9110 8.8.3).
-pub fn tags(list: &str) -> impl Iterator<Item = &str> {
-    split(list, Quotes::default())
+pub fn entity_tags(list: &str) -> impl Iterator<Item = &str> {
+    split_list(list, QuoteState::default())
 }
 
-fn split(list: &str, quotes: Quotes) -> impl Iterator<Item = &str> {
+fn split_list(list: &str, quotes: QuoteState) -> impl Iterator<Item = &str> {
     let mut all = quotes;
     for c in list.chars() {
-        all.within(c);
+        all.is_quoted(c);
     }
     let broken = all.open;
     let mut quotes = quotes;
     let members = list.split(move |c| {
-        let within = quotes.within(c);
+        let within = quotes.is_quoted(c);
         c == ',' && (broken || !within)
     });
     members.map(|member| member.trim_matches([' ', '\t'])).filter(|member| !member.is_empty())
@@ -96,16 +97,16 @@ fn split(list: &str, quotes: Quotes) -> impl Iterator<Item = &str> {
 
 /// Tracks whether a parser is inside a quoted string.
 #[derive(Clone, Copy, Default)]
-struct Quotes {
+struct QuoteState {
     /// Whether a backslash escapes the next character.
     escapes: bool,
     open: bool,
     escaped: bool,
 }
 
-impl Quotes {
+impl QuoteState {
     /// Processes the next character and returns whether it is inside a quoted string.
-    fn within(&mut self, c: char) -> bool {
+    fn is_quoted(&mut self, c: char) -> bool {
         let within = self.open;
         match c {
             _ if self.escaped => self.escaped = false,
@@ -117,9 +118,9 @@ impl Quotes {
     }
 }
 
-fn directive(member: &str) -> Option<(String, Option<String>)> {
+fn parse_directive(member: &str) -> Option<(String, Option<String>)> {
     let (name, argument) = match member.split_once('=') {
-        Some((name, argument)) => (name, Some(unquoted(argument.trim()))),
+        Some((name, argument)) => (name, Some(unquote(argument.trim()))),
         None => (member, None),
     };
     let name = name.trim().to_ascii_lowercase();
@@ -127,7 +128,7 @@ fn directive(member: &str) -> Option<(String, Option<String>)> {
 }
 
 /// Removes the quotes and escapes from a quoted string. Other text is returned unchanged.
-fn unquoted(text: &str) -> String {
+fn unquote(text: &str) -> String {
     let Some(inside) = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) else {
         return text.to_owned();
     };
@@ -144,29 +145,29 @@ mod tests {
     use super::*;
     use http::HeaderValue;
 
-    fn of(lines: &[&'static str]) -> Directives {
+    fn parse_lines(lines: &[&'static str]) -> Directives {
         let mut headers = HeaderMap::new();
         for line in lines {
             headers.append(CACHE_CONTROL, HeaderValue::from_static(line));
         }
-        Directives::of(&headers)
+        Directives::from_headers(&headers)
     }
 
     #[test]
     fn directive_parsing_ignores_case_and_respects_quotes() {
-        assert!(of(&[]).0.is_empty());
-        assert!(of(&["", " , ,"]).0.is_empty());
-        assert!(of(&["No-Store"]).has("no-store"));
-        assert!(of(&["max-age=1", "public"]).has("public"));
-        assert!(of(&["no-cache"]).has_bare("no-cache"));
-        assert!(of(&["no-cache=\"\""]).has_bare("no-cache"));
-        assert!(!of(&["no-cache=\"a\""]).has_bare("no-cache"));
-        assert!(!of(&["no-storeX, =no-store"]).has("no-store"));
+        assert!(parse_lines(&[]).0.is_empty());
+        assert!(parse_lines(&["", " , ,"]).0.is_empty());
+        assert!(parse_lines(&["No-Store"]).has("no-store"));
+        assert!(parse_lines(&["max-age=1", "public"]).has("public"));
+        assert!(parse_lines(&["no-cache"]).has_without_argument("no-cache"));
+        assert!(parse_lines(&["no-cache=\"\""]).has_without_argument("no-cache"));
+        assert!(!parse_lines(&["no-cache=\"a\""]).has_without_argument("no-cache"));
+        assert!(!parse_lines(&["no-storeX, =no-store"]).has("no-store"));
         // Text inside quotes is not parsed as a directive.
-        assert!(!of(&["x=\"a, no-store\""]).has("no-store"));
-        assert!(!of(&["x=\"a\\\", no-store\""]).has("no-store"));
-        assert!(of(&["x=\"a\", no-store"]).has("no-store"));
-        assert!(of(&["x=\"a, no-store"]).has("no-store"));
+        assert!(!parse_lines(&["x=\"a, no-store\""]).has("no-store"));
+        assert!(!parse_lines(&["x=\"a\\\", no-store\""]).has("no-store"));
+        assert!(parse_lines(&["x=\"a\", no-store"]).has("no-store"));
+        assert!(parse_lines(&["x=\"a, no-store"]).has("no-store"));
     }
 
     #[test]
@@ -174,7 +175,7 @@ mod tests {
         for line in [&b"no-store, x=\"\xe9\""[..], b"x=\"\xc3\", no-store", b"\xff, no-store", b"x=\xe9,no-store"] {
             let mut headers = HeaderMap::new();
             headers.insert(CACHE_CONTROL, HeaderValue::from_bytes(line).unwrap());
-            assert!(Directives::of(&headers).has("no-store"), "{line:?}");
+            assert!(Directives::from_headers(&headers).has("no-store"), "{line:?}");
         }
     }
 
@@ -196,14 +197,14 @@ mod tests {
             ("max-age=1, max-age=2", Some(1)),
             ("s-maxage=1", None),
         ] {
-            let got = of(&[line]).seconds("max-age");
+            let got = parse_lines(&[line]).seconds("max-age");
             assert_eq!(got, seconds.map(Duration::from_secs), "{line}");
         }
     }
 
     #[test]
     fn qualified_directive_yields_its_header_names() {
-        let names = |line| of(&[line]).header_names("private").map(|n| n.to_string()).collect::<Vec<_>>();
+        let names = |line| parse_lines(&[line]).header_names("private").map(|n| n.to_string()).collect::<Vec<_>>();
         assert_eq!(names("private=\"Set-Cookie, x-user\""), ["set-cookie", "x-user"]);
         assert_eq!(names("private=x-user, public"), ["x-user"]);
         assert_eq!(names("private, private=\", a b, c\""), ["c"]);
@@ -217,7 +218,7 @@ mod tests {
             if let Ok(value) = HeaderValue::from_str(&line) {
                 headers.insert(CACHE_CONTROL, value);
             }
-            let directives = Directives::of(&headers);
+            let directives = Directives::from_headers(&headers);
             let seconds = directives.seconds("max-age").unwrap_or_default();
             proptest::prop_assert!(seconds.as_secs() <= DELTA_SECONDS_MAX);
             directives.header_names("private").count();
@@ -226,7 +227,7 @@ mod tests {
         #[test]
         fn unquoted_list_splits_at_every_comma(line in "[a-z,= ]{0,40}") {
             let plain: Vec<_> = line.split(',').map(str::trim).filter(|m| !m.is_empty()).collect();
-            proptest::prop_assert_eq!(members(&line).collect::<Vec<_>>(), plain);
+            proptest::prop_assert_eq!(list_members(&line).collect::<Vec<_>>(), plain);
         }
     }
 }

@@ -8,11 +8,11 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 
 use super::cache_control;
-use super::version::{date, single_value, strongly_equal, weakly_equal};
+use super::version::{date_header, single_value, strongly_equal, weakly_equal};
 
 /// The result of evaluating a request's preconditions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
+pub enum PreconditionResult {
     /// Respond as if the request were unconditional. `range_applies` evaluates `If-Range` separately.
     Full,
     /// Respond with 304, because the client already has this version.
@@ -30,30 +30,36 @@ pub enum Condition {
 /// `If-Modified-Since` must equal the cached date exactly. Some clients (apk, `curl -z`) send the time of their last
 /// download instead. If that download was a stale version, served while upstream was down or slow, the newer version
 /// can have an earlier date than the download, and those clients would never receive it.
-pub fn evaluate(method: &Method, request: &HeaderMap, stored_status: StatusCode, stored: &HeaderMap) -> Condition {
+pub fn evaluate_preconditions(
+    method: &Method,
+    request: &HeaderMap,
+    stored_status: StatusCode,
+    stored: &HeaderMap,
+) -> PreconditionResult {
     if !stored_status.is_success() {
-        return Condition::Full;
+        return PreconditionResult::Full;
     }
     let reads = method == Method::GET || method == Method::HEAD;
     if request.contains_key(IF_MATCH) {
         if !any_etag_matches(request, IF_MATCH, stored, strongly_equal) {
-            return Condition::PreconditionFailed;
+            return PreconditionResult::PreconditionFailed;
         }
-    } else if let (Some(since), Some(modified)) = (date(request, IF_UNMODIFIED_SINCE), date(stored, LAST_MODIFIED))
+    } else if let (Some(since), Some(modified)) =
+        (date_header(request, IF_UNMODIFIED_SINCE), date_header(stored, LAST_MODIFIED))
         && modified > since
     {
-        return Condition::PreconditionFailed;
+        return PreconditionResult::PreconditionFailed;
     }
     if request.contains_key(IF_NONE_MATCH) {
         return match any_etag_matches(request, IF_NONE_MATCH, stored, weakly_equal) {
-            true if reads => Condition::NotModified,
-            true => Condition::PreconditionFailed,
-            false => Condition::Full,
+            true if reads => PreconditionResult::NotModified,
+            true => PreconditionResult::PreconditionFailed,
+            false => PreconditionResult::Full,
         };
     }
-    match (date(request, IF_MODIFIED_SINCE), date(stored, LAST_MODIFIED)) {
-        (Some(since), Some(modified)) if reads && modified == since => Condition::NotModified,
-        _ => Condition::Full,
+    match (date_header(request, IF_MODIFIED_SINCE), date_header(stored, LAST_MODIFIED)) {
+        (Some(since), Some(modified)) if reads && modified == since => PreconditionResult::NotModified,
+        _ => PreconditionResult::Full,
     }
 }
 
@@ -72,7 +78,7 @@ pub fn range_applies(request: &HeaderMap, stored: &HeaderMap) -> bool {
     if text.starts_with(b"\"") || text.starts_with(b"W/") {
         return single_value(stored, ETAG).is_some_and(|ours| strongly_equal(condition.as_bytes(), ours.as_bytes()));
     }
-    match (date(request, IF_RANGE), date(stored, LAST_MODIFIED)) {
+    match (date_header(request, IF_RANGE), date_header(stored, LAST_MODIFIED)) {
         (Some(theirs), Some(ours)) => theirs == ours,
         _ => false,
     }
@@ -86,7 +92,8 @@ fn any_etag_matches(
     equal: fn(&[u8], &[u8]) -> bool,
 ) -> bool {
     let ours = single_value(stored, ETAG).map(HeaderValue::as_bytes);
-    let mut tags = request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(cache_control::tags);
+    let mut tags =
+        request.get_all(name).iter().filter_map(|line| line.to_str().ok()).flat_map(cache_control::entity_tags);
     tags.any(|tag| tag == "*" || ours.is_some_and(|ours| equal(tag.as_bytes(), ours)))
 }
 

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use http::header::{HeaderName, VIA};
 use http::{HeaderMap, HeaderValue};
 
-use super::cache_control::members;
+use super::cache_control::list_members;
 use crate::fault::{Cause, Fault};
 use crate::telemetry::Outcome;
 
@@ -59,7 +59,7 @@ impl Hops {
 
     /// Returns this node's entry for the `Cache-Status` header (RFC 9211).
     pub(crate) fn cache_status(&self, outcome: Outcome) -> HeaderValue {
-        HeaderValue::try_from(format!("{}; {}", named(&self.name), outcome.cache_status()))
+        HeaderValue::try_from(format!("{}; {}", cache_identifier(&self.name), outcome.cache_status()))
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
@@ -69,15 +69,15 @@ impl Hops {
         let own = own.to_str().unwrap_or_default();
         let theirs = if has_all { "hit" } else { "fwd=uri-miss; collapsed" };
         let stored = if stored { "; stored" } else { "" };
-        HeaderValue::try_from(format!("{}; {theirs}, {own}{stored}", named(peer)))
+        HeaderValue::try_from(format!("{}; {theirs}, {own}{stored}", cache_identifier(peer)))
             .unwrap_or_else(|_| HeaderValue::from_static("imirror"))
     }
 
     /// Fails if the request has already passed through this node or its site, or through too many proxies. `is_of_site`
     /// returns whether a name belongs to another node of the site.
-    pub(crate) fn check(&self, headers: &HeaderMap, is_of_site: impl Fn(&str) -> bool) -> Result<(), Fault> {
+    pub(crate) fn check_for_loop(&self, headers: &HeaderMap, is_of_site: impl Fn(&str) -> bool) -> Result<(), Fault> {
         let round = |detail: String| Err(Fault::new(Cause::ForwardingLoop { detail: detail.into() }));
-        let via = headers.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
+        let via = headers.get_all(VIA).iter().filter_map(|value| value.to_str().ok()).flat_map(list_members);
         for (before, hop) in via.enumerate() {
             if before >= HOPS_MAX {
                 return round(format!("the request has passed through {HOPS_MAX} proxies"));
@@ -93,7 +93,7 @@ impl Hops {
             }
         }
         // Also check `CDN-Loop`, which proxies must preserve even if they strip `Via` (RFC 8586 section 2).
-        let mut cdn = headers.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(members);
+        let mut cdn = headers.get_all(CDN_LOOP).iter().filter_map(|value| value.to_str().ok()).flat_map(list_members);
         match cdn.any(|cdn| cdn.split([';', ' ', '\t']).next() == Some(&self.site)) {
             true => round("the request has already passed through a node of this site".to_owned()),
             false => Ok(()),
@@ -103,7 +103,7 @@ impl Hops {
 
 /// Formats a cache name for `Cache-Status`, as a token if it starts with a letter and otherwise as a quoted string (RFC
 /// 9651, sections 3.3.3 and 3.3.4).
-fn named(cache: &str) -> Cow<'_, str> {
+fn cache_identifier(cache: &str) -> Cow<'_, str> {
     if cache.starts_with(|c: char| c.is_ascii_alphabetic()) { cache.into() } else { format!("\"{cache}\"").into() }
 }
 
@@ -138,7 +138,7 @@ mod tests {
             headers.append(*name, value.parse().unwrap());
         }
         let hops = Hops::new("lab1", "b1946ac92492d234").unwrap();
-        hops.check(&headers, |name| name == "lab2").map_err(|fault| {
+        hops.check_for_loop(&headers, |name| name == "lab2").map_err(|fault| {
             assert_eq!((fault.http_status().as_u16(), fault.label()), (508, "forwarding-loop"));
             fault.to_string()
         })
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn cache_name_starting_with_digit_is_quoted() {
-        assert_eq!((&*named("lab1"), &*named("7lab")), ("lab1", "\"7lab\""));
+        assert_eq!((&*cache_identifier("lab1"), &*cache_identifier("7lab")), ("lab1", "\"7lab\""));
     }
 
     #[test]
@@ -192,11 +192,11 @@ mod tests {
         for hidden in [VIA, CDN_LOOP] {
             let mut rest = headers.clone();
             rest.remove(&hidden);
-            assert!(ours.check(&rest, |_| false).is_err(), "without {hidden}");
+            assert!(ours.check_for_loop(&rest, |_| false).is_err(), "without {hidden}");
             let sister = Hops::new("lab2", "b1946ac92492d234").unwrap();
-            assert!(sister.check(&rest, |name| name == "lab1").is_err(), "a sister, without {hidden}");
+            assert!(sister.check_for_loop(&rest, |name| name == "lab1").is_err(), "a sister, without {hidden}");
             let other_site = Hops::new("lab2", "0000000000000000").unwrap();
-            assert!(other_site.check(&rest, |_| false).is_ok(), "a stranger, without {hidden}");
+            assert!(other_site.check_for_loop(&rest, |_| false).is_ok(), "a stranger, without {hidden}");
         }
     }
 
@@ -209,7 +209,7 @@ mod tests {
                     headers.insert(name, value);
                 }
             }
-            let _ = Hops::new("lab1", "x").unwrap().check(&headers, |_| false);
+            let _ = Hops::new("lab1", "x").unwrap().check_for_loop(&headers, |_| false);
         }
     }
 }

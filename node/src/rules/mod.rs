@@ -11,7 +11,7 @@
 //! 1. `hops` rejects forwarding loops.
 //! 2. `asking` builds the upstream request that clients share.
 //! 3. `variant` determines the cache key.
-//! 4. `reuse` decides whether the cached response can be served.
+//! 4. `decide_reuse` decides whether the cached response can be served.
 //! 5. `storing` decides whether a new response is cached.
 //! 6. `conditional` evaluates the client's preconditions.
 //!
@@ -30,14 +30,14 @@ mod storing;
 mod variant;
 pub mod version;
 
-pub use age::{ExchangeTimes, current_age, lifetime};
-pub use reuse::{CacheDecision, RevalidationFailure, StoredResponse, reuse, stale_if_error};
+pub use age::{ExchangeTimes, current_age, freshness_lifetime};
+pub use reuse::{CacheDecision, RevalidationFailure, StoredResponse, decide_reuse, stale_if_error};
 pub use shared_request::{carries_credentials, is_conditional_or_partial, shared_headers};
 pub use storing::{
-    Head, NotStored, date, freshness_headers, invalidated, is_unsafe, may_be_shared_with, private_headers, storable,
-    stored_headers, update, updated,
+    Head, NotStored, check_storable, ensure_date_header, freshness_headers, invalidated_urls, is_unsafe,
+    may_be_shared_with, private_headers, stored_headers, update_head, updated_headers,
 };
-pub use variant::{AddedVariant, VARIANTS_MAX, Variants, names};
+pub use variant::{AddedVariant, VARIANTS_MAX, Variants, vary_header_names};
 pub use version::Version;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Caching rules for repository content. `decide` runs before upstream is contacted, and `storable` runs on upstream's
-//! response.
+//! Caching rules for repository content. `cache_decision` runs before upstream is contacted, and `check_storable` runs
+//! on upstream's response.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use super::age::age_header;
 use super::cache_control::Directives;
 use super::reuse::CacheDecision;
-use super::storing::{Head, NotStored, date, filtered, is_end_to_end, refuse, update};
+use super::storing::{Head, NotStored, ensure_date_header, filter_headers, is_end_to_end, refuse_if, update_head};
 use super::version::add_etags;
-use crate::config::{Freshness, Window};
+use crate::config::{Freshness, FreshnessWindow};
 use crate::content::Url;
 use crate::family::{self, Class, ExpectedContent, RegistryPath};
 use crate::os::clock::Timestamp;
@@ -32,8 +32,8 @@ pub struct RequestDirectives {
 }
 
 impl RequestDirectives {
-    pub fn of(headers: &HeaderMap) -> Self {
-        let control = Directives::of(headers);
+    pub fn from_headers(headers: &HeaderMap) -> Self {
+        let control = Directives::from_headers(headers);
         let pragma = !headers.contains_key(CACHE_CONTROL) && headers.get(PRAGMA).is_some_and(|v| v == "no-cache");
         let is_old = control.seconds("max-age") == Some(Duration::ZERO);
         Self {
@@ -59,17 +59,17 @@ pub struct FreshnessState {
 /// file.
 const TRUSTED_LIFETIME_MAX: Duration = Duration::from_secs(3600);
 
-/// Decides whether to serve, revalidate or fetch a repository file. `known` is `None` if the file is not cached.
-pub fn decide(
+/// Decides whether to serve, revalidate or fetch a repository file. `freshness` is `None` if the file is not cached.
+pub fn cache_decision(
     class: Class,
-    known: Option<FreshnessState>,
+    freshness: Option<FreshnessState>,
     directives: RequestDirectives,
     policy: &Freshness,
 ) -> CacheDecision {
-    let Some(known) = known else {
+    let Some(freshness) = freshness else {
         return if directives.only_if_cached { CacheDecision::NotCached } else { CacheDecision::Fetch };
     };
-    if known.immutable || directives.only_if_cached {
+    if freshness.immutable || directives.only_if_cached {
         return CacheDecision::Serve;
     }
     let window = match class {
@@ -77,29 +77,33 @@ pub fn decide(
         Class::Package | Class::ImmutableMetadata | Class::Other => policy.package,
     };
     let fresh = match window {
-        Window::Immutable => true,
-        Window::For(window) => known.unconfirmed_for < window && !directives.revalidate,
+        FreshnessWindow::Immutable => true,
+        FreshnessWindow::For(window) => freshness.unconfirmed_for < window && !directives.revalidate,
         // Mutable metadata is revalidated on every request. For packages, upstream's freshness lifetime is normally
         // trusted.
-        Window::Revalidate if class == Class::MutableMetadata || directives.revalidate || directives.has_some => false,
-        Window::Revalidate => {
-            known.lifetime.is_some_and(|lifetime| known.unconfirmed_for < lifetime.min(TRUSTED_LIFETIME_MAX))
+        FreshnessWindow::Revalidate
+            if class == Class::MutableMetadata || directives.revalidate || directives.has_some =>
+        {
+            false
+        }
+        FreshnessWindow::Revalidate => {
+            freshness.lifetime.is_some_and(|lifetime| freshness.unconfirmed_for < lifetime.min(TRUSTED_LIFETIME_MAX))
         }
     };
     if fresh { CacheDecision::Serve } else { CacheDecision::Validate }
 }
 
 /// Checks whether a response with repository content can be stored in a shared cache (RFC 9111 section 3).
-pub fn storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
-    let control = Directives::of(headers);
-    refuse(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
+pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
+    let control = Directives::from_headers(headers);
+    refuse_if(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
     // Some registries' storage marks every layer as private, although the node requests layers without an account.
     let is_public = RegistryPath::parse(url.path()).is_some_and(|content| content.digest().is_some());
-    refuse(control.has("private") && !is_public, NotStored::Private)?;
-    refuse(control.has("no-store"), NotStored::NoStore)?;
+    refuse_if(control.has("private") && !is_public, NotStored::Private)?;
+    refuse_if(control.has("no-store"), NotStored::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.
     let mut varies_by = headers.get_all(VARY).iter().flat_map(|value| value.as_bytes().split(|b| *b == b','));
-    refuse(varies_by.any(|name| name.trim_ascii() == b"*"), NotStored::Varies)?;
+    refuse_if(varies_by.any(|name| name.trim_ascii() == b"*"), NotStored::Varies)?;
     // The node requested `identity`, so an encoded response must not be shared. The exception is servers that label an
     // already compressed file, such as `Packages.gz`, with its own compression format.
     let is_itself = |coding: &HeaderValue| {
@@ -113,15 +117,15 @@ pub fn storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<()
             _ => false,
         }
     };
-    refuse(!headers.get_all(CONTENT_ENCODING).iter().all(is_itself), NotStored::Encoded)
+    refuse_if(!headers.get_all(CONTENT_ENCODING).iter().all(is_itself), NotStored::Encoded)
 }
 
 /// Returns whether the response is a web page, such as a mirror's error page or a captive portal, instead of the
 /// requested file. The first bytes decide, because servers and portals both send wrong content types. A package
 /// labelled as HTML must also have the magic number of its file type.
-pub fn is_page(wanted: &ExpectedContent, url: &Url, headers: &HeaderMap, first: &[u8]) -> bool {
+pub fn is_unexpected_web_page(wanted: &ExpectedContent, url: &Url, headers: &HeaderMap, first: &[u8]) -> bool {
     let is_package = wanted.class == Class::Package;
-    family::is_html(first) || is_package && is_web_page(headers) && !family::is_plausible(url, first)
+    family::is_html(first) || is_package && is_web_page(headers) && !family::has_plausible_start(url, first)
 }
 
 /// Returns whether `Content-Type` is HTML or XHTML.
@@ -134,30 +138,30 @@ pub fn is_web_page(headers: &HeaderMap) -> bool {
 /// Returns the headers to cache with a repository file, without those specific to one server. `Age` is kept, but only
 /// to reduce the freshness lifetime.
 pub fn stored_head(headers: &HeaderMap, came_at: Timestamp) -> Head {
-    let mut kept = kept(headers);
-    date(&mut kept, came_at);
+    let mut kept = headers_to_store(headers);
+    ensure_date_header(&mut kept, came_at);
     Head { status: StatusCode::OK, headers: kept }
 }
 
 /// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached bytes are kept.
 /// So is `Date`, which shows how old `Last-Modified` was when the file was downloaded.
-pub fn updated(head: &Head, headers: &HeaderMap) -> Head {
+pub fn updated_head(head: &Head, headers: &HeaderMap) -> Head {
     let mut updated = head.clone();
     updated.headers.remove(AGE);
     add_etags(&mut updated.headers, headers);
-    let mut updates = kept(headers);
+    let mut updates = headers_to_store(headers);
     [CONTENT_TYPE, DATE, ETAG].iter().for_each(|name| drop(updates.remove(name)));
-    update(&mut updated.headers, &updates);
+    update_head(&mut updated.headers, &updates);
     updated
 }
 
-fn kept(headers: &HeaderMap) -> HeaderMap {
-    filtered(headers, |name| is_end_to_end(name) && *name != CONTENT_RANGE && *name != SERVER)
+fn headers_to_store(headers: &HeaderMap) -> HeaderMap {
+    filter_headers(headers, |name| is_end_to_end(name) && *name != CONTENT_RANGE && *name != SERVER)
 }
 
 /// Returns the response's explicit lifetime for a shared cache (RFC 9111 4.2.1), minus its age on arrival.
-pub fn lifetime(headers: &HeaderMap) -> Option<Duration> {
-    let control = Directives::of(headers);
+pub fn declared_lifetime(headers: &HeaderMap) -> Option<Duration> {
+    let control = Directives::from_headers(headers);
     let explicit = control.seconds("s-maxage").or_else(|| control.seconds("max-age"));
     explicit.filter(|_| !control.has("no-cache")).map(|life| life.saturating_sub(age_header(headers)))
 }
@@ -172,13 +176,13 @@ mod tests {
         pairs.iter().map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
     }
 
-    fn policy(metadata: Window, package: Window) -> Freshness {
+    fn policy(metadata: FreshnessWindow, package: FreshnessWindow) -> Freshness {
         Freshness { metadata, package, other: OtherContent::Pass }
     }
 
-    const ASK: Window = Window::Revalidate;
+    const ALWAYS_REVALIDATE: FreshnessWindow = FreshnessWindow::Revalidate;
 
-    fn known(seconds: u64) -> Option<FreshnessState> {
+    fn freshness_after(seconds: u64) -> Option<FreshnessState> {
         Some(FreshnessState { unconfirmed_for: Duration::from_secs(seconds), immutable: false, lifetime: None })
     }
 
@@ -188,33 +192,93 @@ mod tests {
         let force_revalidate = RequestDirectives { revalidate: true, ..none };
         let only = RequestDirectives { only_if_cached: true, ..none };
         let has_some = RequestDirectives { has_some: true, ..none };
-        let minute = Window::For(Duration::from_secs(60));
-        let immutable = known(1_000_000).map(|k| FreshnessState { immutable: true, ..k });
+        let minute = FreshnessWindow::For(Duration::from_secs(60));
+        let immutable = freshness_after(1_000_000).map(|k| FreshnessState { immutable: true, ..k });
         let for_a_year =
-            known(3600).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
-        let lives = known(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
-        for (class, known, directives, policy, decision) in [
-            (Class::Package, None, none, policy(ASK, ASK), CacheDecision::Fetch),
-            (Class::Package, None, only, policy(ASK, ASK), CacheDecision::NotCached),
-            (Class::Package, known(1), none, policy(ASK, ASK), CacheDecision::Validate),
-            (Class::Package, known(1), only, policy(ASK, ASK), CacheDecision::Serve),
-            (Class::Package, lives, none, policy(ASK, ASK), CacheDecision::Serve),
-            (Class::Package, lives, force_revalidate, policy(ASK, ASK), CacheDecision::Validate),
-            (Class::Package, lives, has_some, policy(ASK, ASK), CacheDecision::Validate),
-            (Class::Package, immutable, has_some, policy(ASK, ASK), CacheDecision::Serve),
-            (Class::Package, for_a_year, none, policy(ASK, ASK), CacheDecision::Validate),
-            (Class::MutableMetadata, lives, none, policy(ASK, ASK), CacheDecision::Validate),
-            (Class::Package, known(1), none, policy(ASK, Window::Immutable), CacheDecision::Serve),
-            (Class::Package, known(1), force_revalidate, policy(ASK, Window::Immutable), CacheDecision::Serve),
-            (Class::MutableMetadata, known(59), none, policy(minute, ASK), CacheDecision::Serve),
-            (Class::MutableMetadata, known(60), none, policy(minute, ASK), CacheDecision::Validate),
-            (Class::MutableMetadata, known(59), force_revalidate, policy(minute, ASK), CacheDecision::Validate),
-            (Class::ImmutableMetadata, immutable, force_revalidate, policy(ASK, ASK), CacheDecision::Serve),
+            freshness_after(3600).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(365 * 24 * 3600)), ..k });
+        let lives = freshness_after(100).map(|k| FreshnessState { lifetime: Some(Duration::from_secs(600)), ..k });
+        for (class, freshness, directives, policy, decision) in [
+            (Class::Package, None, none, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Fetch),
+            (Class::Package, None, only, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::NotCached),
+            (
+                Class::Package,
+                freshness_after(1),
+                none,
+                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Validate,
+            ),
+            (
+                Class::Package,
+                freshness_after(1),
+                only,
+                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Serve,
+            ),
+            (Class::Package, lives, none, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Serve),
+            (
+                Class::Package,
+                lives,
+                force_revalidate,
+                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Validate,
+            ),
+            (Class::Package, lives, has_some, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Validate),
+            (Class::Package, immutable, has_some, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Serve),
+            (Class::Package, for_a_year, none, policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE), CacheDecision::Validate),
+            (
+                Class::MutableMetadata,
+                lives,
+                none,
+                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Validate,
+            ),
+            (
+                Class::Package,
+                freshness_after(1),
+                none,
+                policy(ALWAYS_REVALIDATE, FreshnessWindow::Immutable),
+                CacheDecision::Serve,
+            ),
+            (
+                Class::Package,
+                freshness_after(1),
+                force_revalidate,
+                policy(ALWAYS_REVALIDATE, FreshnessWindow::Immutable),
+                CacheDecision::Serve,
+            ),
+            (
+                Class::MutableMetadata,
+                freshness_after(59),
+                none,
+                policy(minute, ALWAYS_REVALIDATE),
+                CacheDecision::Serve,
+            ),
+            (
+                Class::MutableMetadata,
+                freshness_after(60),
+                none,
+                policy(minute, ALWAYS_REVALIDATE),
+                CacheDecision::Validate,
+            ),
+            (
+                Class::MutableMetadata,
+                freshness_after(59),
+                force_revalidate,
+                policy(minute, ALWAYS_REVALIDATE),
+                CacheDecision::Validate,
+            ),
+            (
+                Class::ImmutableMetadata,
+                immutable,
+                force_revalidate,
+                policy(ALWAYS_REVALIDATE, ALWAYS_REVALIDATE),
+                CacheDecision::Serve,
+            ),
         ] {
             assert_eq!(
-                decide(class, known, directives, &policy),
+                cache_decision(class, freshness, directives, &policy),
                 decision,
-                "{class:?} {known:?} {directives:?} {policy:?}"
+                "{class:?} {freshness:?} {directives:?} {policy:?}"
             );
         }
     }
@@ -222,7 +286,7 @@ mod tests {
     #[test]
     fn private_encoded_and_error_responses_are_not_cached() {
         let url = |path: &str| Url::parse(&format!("http://example.org/{path}")).unwrap();
-        let ok = |pairs: &[_]| storable(&url("a.deb"), StatusCode::OK, &headers(pairs));
+        let ok = |pairs: &[_]| check_storable(&url("a.deb"), StatusCode::OK, &headers(pairs));
         assert_eq!(ok(&[]), Ok(()));
         for harmless in
             ["Accept-Encoding, User-Agent", "Authorization,Cookie", "Origin, Access-Control-Request-Headers", ""]
@@ -242,17 +306,17 @@ mod tests {
             ("Packages", "gzip", false),
             ("primary.xml.zst", "zstd", true),
         ] {
-            let stored = storable(&url(path), StatusCode::OK, &headers(&[("content-encoding", coding)]));
+            let stored = check_storable(&url(path), StatusCode::OK, &headers(&[("content-encoding", coding)]));
             assert_eq!(stored.is_ok(), is_itself, "{path} {coding}");
         }
-        assert_eq!(storable(&url("a.deb"), StatusCode::NOT_FOUND, &headers(&[])), Err(NotStored::Status));
+        assert_eq!(check_storable(&url("a.deb"), StatusCode::NOT_FOUND, &headers(&[])), Err(NotStored::Status));
     }
 
     #[test]
     fn layer_marked_private_is_cached_but_a_tag_is_not() {
         let check = |path: &str| {
             let url = Url::parse(&format!("https://registry.example.org/v2/tools/{path}")).unwrap();
-            storable(&url, StatusCode::OK, &headers(&[("cache-control", "private, max-age=0")]))
+            check_storable(&url, StatusCode::OK, &headers(&[("cache-control", "private, max-age=0")]))
         };
         assert_eq!(check(&format!("blobs/sha256:{}", "ab".repeat(32))), Ok(()));
         assert_eq!(check("manifests/latest"), Err(NotStored::Private));
@@ -265,7 +329,7 @@ mod tests {
             let fields = headers(&[("content-type", kind)]);
             let is_page = |path: &str, first: &[u8]| {
                 let url = Url::parse(&format!("http://example.org/{path}")).unwrap();
-                is_page(&family::classify(&url).expected_content(), &url, &fields, first)
+                is_unexpected_web_page(&family::classify(&url).expected_content(), &url, &fields, first)
             };
             for path in ["pool/a_1_amd64.deb", "dists/stable/InRelease"] {
                 assert!(is_page(path, b"\n <!DOCTYPE html><p>Log in"), "{kind}");
@@ -278,7 +342,7 @@ mod tests {
 
     #[test]
     fn freshness_lifetime_follows_the_response_headers() {
-        let of = |value: &'static str| lifetime(&headers(&[("cache-control", value)])).map(|d| d.as_secs());
+        let of = |value: &'static str| declared_lifetime(&headers(&[("cache-control", value)])).map(|d| d.as_secs());
         assert_eq!(of("max-age=600"), Some(600));
         assert_eq!(of("max-age=600, s-maxage=5"), Some(5));
         assert_eq!(of("max-age=99999999999999999999"), Some(1 << 31));
@@ -287,7 +351,7 @@ mod tests {
         assert_eq!(of("public"), None);
         for (age, left) in [("100", 500), ("99999999999999999999", 0)] {
             let fields = headers(&[("cache-control", "max-age=600"), ("age", age)]);
-            assert_eq!(lifetime(&fields), Some(Duration::from_secs(left)));
+            assert_eq!(declared_lifetime(&fields), Some(Duration::from_secs(left)));
         }
     }
 
@@ -298,8 +362,10 @@ mod tests {
         let came_at = Timestamp::from_system_time(httpdate::parse_http_date(came.1).unwrap());
         let head = stored_head(&response, came_at);
         let later = ("date", "Tue, 03 Jan 2023 03:04:05 GMT");
-        let new =
-            updated(&head, &headers(&[("x", "2"), ("content-length", "0"), ("content-type", "text/plain"), later]));
+        let new = updated_head(
+            &head,
+            &headers(&[("x", "2"), ("content-length", "0"), ("content-type", "text/plain"), later]),
+        );
         assert_eq!(new.headers, headers(&[("etag", "\"a\""), ("content-type", "x/y"), ("x", "2"), came]));
         assert_eq!(stored_head(&headers(&[later]), Timestamp::default()).headers, headers(&[later]));
     }

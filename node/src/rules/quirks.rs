@@ -8,20 +8,20 @@ use http::{HeaderMap, Method};
 use crate::content::Url;
 
 /// Maximum number of parent directories that `urls_in_parent_dirs` tries.
-const ABOVE_MAX: usize = 4;
+const PARENT_DIRS_MAX: usize = 4;
 
 /// Returns the candidate URLs for `path` in the parent directories of a mirror, nearest first. Some RPM repositories
 /// list packages as `../../pool/a.rpm`. The client normalises `/NAME/../../pool/a.rpm` to `/pool/a.rpm`, so the node
 /// cannot tell how many levels up the file is.
 pub fn urls_in_parent_dirs(mirror: &Url, path: &str) -> impl Iterator<Item = Url> {
     let dir = mirror.path().trim_end_matches('/');
-    let dirs = dir.rmatch_indices('/').map(|(at, _)| &dir[..at]).take(ABOVE_MAX);
+    let dirs = dir.rmatch_indices('/').map(|(at, _)| &dir[..at]).take(PARENT_DIRS_MAX);
     dirs.filter_map(move |above| mirror.with_path_and_query(&format!("{above}{path}")).ok())
 }
 
 /// Returns whether `key` refers to a file above a repository, as with [`urls_in_parent_dirs`]. The meaning of such a
 /// request depends on the client.
-pub fn is_above(key: &Url) -> bool {
+pub fn is_in_parent_dir(key: &Url) -> bool {
     key.path().contains("/../")
 }
 
@@ -50,7 +50,7 @@ pub fn transfer_codings(headers: &HeaderMap) -> Vec<&[u8]> {
 
 /// Returns the method and `Range` for a probe request that transfers almost no data. Attempts alternate between HEAD
 /// and a one-byte GET, because scripts and small servers may reject HEAD, and other servers do not support ranges.
-pub fn probe(turn: u32) -> (Method, Option<HeaderValue>) {
+pub fn probe_request(turn: u32) -> (Method, Option<HeaderValue>) {
     match turn % 2 {
         0 => (Method::HEAD, None),
         _ => (Method::GET, Some(HeaderValue::from_static("bytes=0-0"))),

@@ -6,11 +6,11 @@ use http::header::{CONTENT_LENGTH, DATE, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::quirks;
-use super::version::{Version, date};
+use super::version::{Version, date_header};
 use crate::fault::{Cause, Fault};
 
 /// How many already downloaded bytes are fetched again and compared when resuming from another mirror.
-pub const OVERLAP: u64 = 64 * 1024;
+pub const OVERLAP_BYTES: u64 = 64 * 1024;
 
 /// A request for the missing part of a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,15 +23,15 @@ pub struct RangeRequest {
 /// Builds the request for bytes `start..end` of `version`. If `end` is `None`, the rest of the file is requested.
 ///
 /// On the same server, `If-Range` with a strong validator makes the server send the whole file if it has changed.
-/// Another mirror can have different validators for the same content, so the preceding `OVERLAP` bytes are fetched
-/// again and compared. Without a strong validator, the file is compared from the beginning. No comparison is needed if
-/// the digest is known.
+/// Another mirror can have different validators for the same content, so the preceding `OVERLAP_BYTES` bytes are
+/// fetched again and compared. Without a strong validator, the file is compared from the beginning. No comparison is
+/// needed if the digest is known.
 pub fn range_request(version: Version<'_>, start: u64, end: Option<u64>, same_source: bool) -> RangeRequest {
     let validator = strong_validator(version.headers);
     let from = match (&validator, same_source) {
         _ if version.digest.is_some() => start,
         (Some(_), true) => start,
-        (Some(_), false) if version.total.is_some() => start.saturating_sub(OVERLAP),
+        (Some(_), false) if version.total.is_some() => start.saturating_sub(OVERLAP_BYTES),
         _ => 0,
     };
     let mut headers = HeaderMap::new();
@@ -71,9 +71,9 @@ pub fn body_position(
 ) -> Result<BodyPosition, Fault> {
     let changed = || Fault::new(Cause::Changed { host: host.into() });
     let (at, total) = match status {
-        StatusCode::OK => (0, length(headers)),
+        StatusCode::OK => (0, content_length(headers)),
         StatusCode::PARTIAL_CONTENT => {
-            let range = ContentRange::of(headers).filter(|range| range.is_possible());
+            let range = ContentRange::from_headers(headers).filter(|range| range.is_possible());
             let range = range.ok_or_else(|| Fault::malformed(host, "206 without a usable Content-Range"))?;
             if range.first != request.from {
                 return Err(Fault::malformed(host, "206 with a range other than the requested one"));
@@ -98,7 +98,7 @@ pub fn body_position(
 
 /// Returns whether a response to a request with `Range` and `If-Range` continues an earlier partial download at offset
 /// `from`.
-pub fn continues(version: Version<'_>, from: u64, status: StatusCode, headers: &HeaderMap) -> bool {
+pub fn continues_same_version(version: Version<'_>, from: u64, status: StatusCode, headers: &HeaderMap) -> bool {
     let request = RangeRequest { from, headers: HeaderMap::new() };
     status == StatusCode::PARTIAL_CONTENT && body_position(version, &request, "", status, headers, true).is_ok()
 }
@@ -115,14 +115,14 @@ pub fn strong_validator(headers: &HeaderMap) -> Option<HeaderValue> {
 /// Returns whether `Last-Modified` is old enough to be a strong validator (RFC 9110 8.8.2.2). A file that was modified
 /// just before it was sent could have changed again within the same second. The margin also allows for clock skew.
 fn modified_long_before(headers: &HeaderMap) -> bool {
-    const LONG: Duration = Duration::from_secs(60);
-    match (date(headers, LAST_MODIFIED), date(headers, DATE)) {
-        (Some(modified), Some(sent)) => sent.duration_since(modified).is_ok_and(|age| age >= LONG),
+    const STRONG_DATE_AGE_MIN: Duration = Duration::from_secs(60);
+    match (date_header(headers, LAST_MODIFIED), date_header(headers, DATE)) {
+        (Some(modified), Some(sent)) => sent.duration_since(modified).is_ok_and(|age| age >= STRONG_DATE_AGE_MIN),
         _ => false,
     }
 }
 
-fn length(headers: &HeaderMap) -> Option<u64> {
+fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
@@ -136,14 +136,18 @@ pub struct ContentRange {
 }
 
 impl ContentRange {
-    pub fn of(headers: &HeaderMap) -> Option<Self> {
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let (range, total) = quirks::content_range(headers)?.split_once('/')?;
         let (first, last) = range.split_once('-')?;
         let total = match total.trim() {
             "*" => None,
-            total => Some(decimal(total.as_bytes())?),
+            total => Some(parse_decimal(total.as_bytes())?),
         };
-        Some(Self { first: decimal(first.trim().as_bytes())?, last: decimal(last.trim().as_bytes())?, total })
+        Some(Self {
+            first: parse_decimal(first.trim().as_bytes())?,
+            last: parse_decimal(last.trim().as_bytes())?,
+            total,
+        })
     }
 
     pub fn is_possible(self) -> bool {
@@ -151,11 +155,11 @@ impl ContentRange {
     }
 
     /// Returns whether the range covers exactly `length` bytes.
-    pub fn is_of(self, length: u64) -> bool {
+    pub fn has_length(self, length: u64) -> bool {
         length.checked_sub(1) == self.last.checked_sub(self.first)
     }
 
-    pub fn is_all(self) -> bool {
+    pub fn covers_whole_file(self) -> bool {
         self.first == 0 && self.total.is_some_and(|total| total.checked_sub(1) == Some(self.last))
     }
 
@@ -167,7 +171,7 @@ impl ContentRange {
 }
 
 /// Parses an unsigned decimal number. Returns `None` if it contains anything but digits or does not fit in a `u64`.
-pub fn decimal(digits: &[u8]) -> Option<u64> {
+pub fn parse_decimal(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }

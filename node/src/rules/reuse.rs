@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::header::{CACHE_CONTROL, PRAGMA};
 use http::{HeaderMap, StatusCode};
 
-use super::age::{current_age, lifetime};
+use super::age::{current_age, freshness_lifetime};
 use super::cache_control::Directives;
 use super::storing::Head;
 use crate::os::clock::Timestamp;
@@ -41,14 +41,14 @@ pub enum CacheDecision {
 #[derive(PartialEq)]
 enum RevalidationReason {
     /// A directive in the request or the response requires revalidation.
-    Demanded,
+    Required,
     /// The response is stale, or is not fresh enough for the client.
     Stale,
 }
 
 /// Decides whether the cached response, if there is one, can satisfy `request` (RFC 9111 4).
-pub fn reuse(request: &HeaderMap, stored: Option<StoredResponse<'_>>, now: Timestamp) -> CacheDecision {
-    let options = Directives::of(request);
+pub fn decide_reuse(request: &HeaderMap, stored: Option<StoredResponse<'_>>, now: Timestamp) -> CacheDecision {
+    let options = Directives::from_headers(request);
     let Some(stored) = stored else {
         return if options.has("only-if-cached") { CacheDecision::NotCached } else { CacheDecision::Fetch };
     };
@@ -69,30 +69,31 @@ fn revalidation_reason(
     stored: &StoredResponse<'_>,
     age: Duration,
 ) -> Option<RevalidationReason> {
-    let control = Directives::of_response(&stored.head.headers);
-    let life = lifetime(stored.head.status, &stored.head.headers);
+    let control = Directives::from_response(&stored.head.headers);
+    let life = freshness_lifetime(stored.head.status, &stored.head.headers);
     // `Pragma` applies only if the request has no `Cache-Control` (RFC 9111 5.4).
     let pragma = !request.contains_key(CACHE_CONTROL)
         && request.get(PRAGMA).is_some_and(|v| v.as_bytes().eq_ignore_ascii_case(b"no-cache"));
-    if options.has("no-cache") || pragma || control.has_bare("no-cache") {
-        return Some(RevalidationReason::Demanded);
+    if options.has("no-cache") || pragma || control.has_without_argument("no-cache") {
+        return Some(RevalidationReason::Required);
     }
     let fresh = age < life;
     // A reload does not have to revalidate a fresh `immutable` response (RFC 8246).
     let unchanging = fresh && control.has("immutable");
     // `max-stale` limits how stale a response the client accepts. Without an argument, there is no limit (RFC 9111
     // 5.2.1.2).
-    let tolerance = if options.has_bare("max-stale") { Some(Duration::MAX) } else { options.seconds("max-stale") };
+    let tolerance =
+        if options.has_without_argument("max-stale") { Some(Duration::MAX) } else { options.seconds("max-stale") };
     let max_stale = tolerance.filter(|_| may_be_stale(&control));
     if let Some(max_age) = options.seconds("max-age")
         && age > max_age.saturating_add(max_stale.unwrap_or_default())
         && !unchanging
     {
-        return Some(RevalidationReason::Demanded);
+        return Some(RevalidationReason::Required);
     }
     // `max-age=0` forces revalidation even if the response is less than a second old.
     if options.seconds("max-age") == Some(Duration::ZERO) && max_stale.is_none() && !unchanging {
-        return Some(RevalidationReason::Demanded);
+        return Some(RevalidationReason::Required);
     }
     let min_fresh = options.seconds("min-fresh").unwrap_or_default();
     let fresh_enough = fresh && life.saturating_sub(age) >= min_fresh;
@@ -104,8 +105,8 @@ fn revalidation_reason(
 /// Returns whether `stale-while-revalidate` allows serving the response immediately (RFC 5861 3). A client with its own
 /// freshness directives must wait for revalidation.
 fn may_validate_later(options: &Directives, stored: &StoredResponse<'_>, age: Duration) -> bool {
-    let control = Directives::of_response(&stored.head.headers);
-    let stale_by = age.saturating_sub(lifetime(stored.head.status, &stored.head.headers));
+    let control = Directives::from_response(&stored.head.headers);
+    let stale_by = age.saturating_sub(freshness_lifetime(stored.head.status, &stored.head.headers));
     let undemanding = !["min-fresh", "max-age", "max-stale", "only-if-cached"].iter().any(|name| options.has(name));
     let most = control.seconds("stale-while-revalidate");
     may_be_stale(&control) && undemanding && most.is_some_and(|most| stale_by < most)
@@ -115,7 +116,7 @@ fn may_validate_later(options: &Directives, stored: &StoredResponse<'_>, age: Du
 /// `proxy-revalidate` (RFC 9111 5.2.2.10).
 fn may_be_stale(control: &Directives) -> bool {
     let forbidding = ["must-revalidate", "proxy-revalidate", "s-maxage"].iter().any(|name| control.has(name));
-    !forbidding && !control.has_bare("no-cache")
+    !forbidding && !control.has_without_argument("no-cache")
 }
 
 /// The way in which a revalidation failed.
@@ -138,8 +139,8 @@ pub fn stale_if_error(
     failure: RevalidationFailure,
     now: Timestamp,
 ) -> Option<Duration> {
-    let control = Directives::of_response(&stored.head.headers);
-    let options = Directives::of(request);
+    let control = Directives::from_response(&stored.head.headers);
+    let options = Directives::from_headers(request);
     if !may_be_stale(&control) || options.has("no-cache") {
         return None;
     }
@@ -150,7 +151,7 @@ pub fn stale_if_error(
         RevalidationFailure::Status(_) => return None,
     };
     let age = current_age(&stored.head.headers, stored.confirmed_at, now);
-    let stale_by = age.saturating_sub(lifetime(stored.head.status, &stored.head.headers));
+    let stale_by = age.saturating_sub(freshness_lifetime(stored.head.status, &stored.head.headers));
     (stale_by <= most).then_some(age)
 }
 

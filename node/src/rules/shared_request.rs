@@ -7,7 +7,8 @@ use http::header::{
 use http::{HeaderMap, HeaderValue};
 
 /// The conditional request headers, which refer to the client's own copy.
-const CONDITIONS: [HeaderName; 5] = [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE];
+const CONDITIONAL_HEADERS: [HeaderName; 5] =
+    [IF_MATCH, IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE, IF_RANGE];
 
 /// Returns the request headers to send upstream when other clients will share the response. Headers specific to one
 /// client's copy or connection are dropped, and `Vary` in the response accounts for the rest. Hop-by-hop headers must
@@ -42,7 +43,7 @@ fn is_known_credential(name: &HeaderName) -> bool {
 /// Returns whether servers are known to change links, redirects, the method or the content based on this header without
 /// listing it in `Vary`. A client could use such a header to poison the cache.
 fn alters_response(name: &HeaderName) -> bool {
-    const NAMES: [&str; 16] = [
+    const HEADER_NAMES: [&str; 16] = [
         "forwarded",
         "front-end-https",
         // Responses with CORS headers often omit `Vary: Origin`.
@@ -61,7 +62,7 @@ fn alters_response(name: &HeaderName) -> bool {
         "x-rewrite-url",
         "x-url-scheme",
     ];
-    NAMES.contains(&name.as_str()) || name.as_str().ends_with("-override")
+    HEADER_NAMES.contains(&name.as_str()) || name.as_str().ends_with("-override")
 }
 
 /// Returns whether the header is dropped from shared requests. Servers cannot rely on these, because many clients omit
@@ -69,7 +70,7 @@ fn alters_response(name: &HeaderName) -> bool {
 fn is_dropped(name: &HeaderName) -> bool {
     let plain = [HOST, EXPECT, RANGE, REFERER, DNT, UPGRADE_INSECURE_REQUESTS, CONTENT_LENGTH].contains(name);
     plain
-        || CONDITIONS.contains(name)
+        || CONDITIONAL_HEADERS.contains(name)
         || name.as_str().starts_with("sec-")
         || matches!(name.as_str(), "priority" | "x-forwarded-for" | "keep-alive")
 }
@@ -78,7 +79,7 @@ fn is_dropped(name: &HeaderName) -> bool {
 /// does not justify downloading the whole file.
 pub fn is_conditional_or_partial(headers: &HeaderMap) -> bool {
     let part = headers.get(RANGE).is_some_and(|range| range != HeaderValue::from_static("bytes=0-"));
-    part || CONDITIONS.iter().any(|name| headers.contains_key(name))
+    part || CONDITIONAL_HEADERS.iter().any(|name| headers.contains_key(name))
 }
 
 #[cfg(test)]

@@ -48,33 +48,33 @@ pub enum NotStored {
 
 /// Checks whether the response to a GET request can be cached (RFC 9111 3). The caller must check that the body is
 /// complete.
-pub fn storable(request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
-    let control = Directives::of_response(headers);
+pub fn check_storable(request: &HeaderMap, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
+    let control = Directives::from_response(headers);
     let shared = control.has("public") || control.has("s-maxage");
-    refuse(!matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304), NotStored::Status)?;
-    refuse(Directives::of(request).has("no-store"), NotStored::RequestNoStore)?;
+    refuse_if(!matches!(status.as_u16(), 200..600) || matches!(status.as_u16(), 206 | 304), NotStored::Status)?;
+    refuse_if(Directives::from_headers(request).has("no-store"), NotStored::RequestNoStore)?;
     match control.has("must-understand") {
         // A cache that implements `must-understand` ignores the accompanying `no-store` (RFC 9111 5.2.2.3).
-        true => refuse(!is_heuristically_cacheable(status), NotStored::Status)?,
-        false => refuse(control.has("no-store"), NotStored::NoStore)?,
+        true => refuse_if(!is_heuristically_cacheable(status), NotStored::Status)?,
+        false => refuse_if(control.has("no-store"), NotStored::NoStore)?,
     }
-    refuse(control.has_bare("private"), NotStored::Private)?;
+    refuse_if(control.has_without_argument("private"), NotStored::Private)?;
     let with_leave = shared || control.has("must-revalidate");
-    refuse(request.contains_key(AUTHORIZATION) && !with_leave, NotStored::Authorized)?;
+    refuse_if(request.contains_key(AUTHORIZATION) && !with_leave, NotStored::Authorized)?;
     // RFC 9111 7.3 expects servers to mark responses with cookies as private, but they often do not. Require explicit
     // permission to share them.
     let cookies = headers.contains_key(SET_COOKIE) || request.contains_key(COOKIE);
-    refuse(cookies && !shared, NotStored::Cookie)?;
-    refuse(super::names(headers).is_none(), NotStored::Varies)?;
+    refuse_if(cookies && !shared, NotStored::Cookie)?;
+    refuse_if(super::vary_header_names(headers).is_none(), NotStored::Varies)?;
     let explicit = explicit_lifetime(&control, headers);
     let permitted = control.has("public") || explicit.is_some() || is_heuristically_cacheable(status);
-    refuse(!permitted, NotStored::NotPermitted)?;
+    refuse_if(!permitted, NotStored::NotPermitted)?;
     let fresh = explicit.is_some_and(|life| !life.is_zero());
     let validated = headers.contains_key(ETAG) || headers.contains_key(LAST_MODIFIED);
-    refuse(!fresh && !validated, NotStored::Useless)
+    refuse_if(!fresh && !validated, NotStored::Useless)
 }
 
-pub(super) fn refuse(refused: bool, why: NotStored) -> Result<(), NotStored> {
+pub(super) fn refuse_if(refused: bool, why: NotStored) -> Result<(), NotStored> {
     if refused { Err(why) } else { Ok(()) }
 }
 
@@ -86,7 +86,7 @@ pub fn may_be_shared_with(request: &HeaderMap, headers: &HeaderMap) -> bool {
     if !login && !cookie {
         return true;
     }
-    let control = Directives::of_response(headers);
+    let control = Directives::from_response(headers);
     let shared = control.has("public") || control.has("s-maxage");
     (!login || shared || control.has("must-revalidate"))
         && (!cookie || shared || explicit_lifetime(&control, headers).is_some())
@@ -95,32 +95,32 @@ pub fn may_be_shared_with(request: &HeaderMap, headers: &HeaderMap) -> bool {
 /// Returns the headers to cache (RFC 9111 3.1). Client-specific headers are removed and a missing `Date` is added.
 /// `Age` is set to the age on arrival, so that the current age can be calculated from the arrival time alone.
 pub fn stored_headers(headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
-    let control = Directives::of_response(headers);
+    let control = Directives::from_response(headers);
     // Drop the headers that `no-cache="…"` (RFC 9111 5.2.2.4) or `private="…"` (RFC 9111 5.2.2.7) lists.
     let qualified: Vec<_> = control.header_names("no-cache").chain(control.header_names("private")).collect();
-    let mut kept = filtered(headers, |name| is_end_to_end(name) && !qualified.contains(name));
-    date(&mut kept, exchange.responded_at);
+    let mut kept = filter_headers(headers, |name| is_end_to_end(name) && !qualified.contains(name));
+    ensure_date_header(&mut kept, exchange.responded_at);
     kept.insert(AGE, initial_age(headers, exchange).as_secs().into());
     kept
 }
 
 /// Sets `Date` to the arrival time if the response has no valid `Date` (RFC 9110 6.6.1).
-pub fn date(headers: &mut HeaderMap, came_at: Timestamp) {
-    let dated = version::date(headers, DATE).is_some();
+pub fn ensure_date_header(headers: &mut HeaderMap, came_at: Timestamp) {
+    let dated = version::date_header(headers, DATE).is_some();
     if !dated && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(came_at.to_system_time())) {
         headers.insert(DATE, now);
     }
 }
 
 /// Merges the headers of a 304 into the cached headers (RFC 9111 3.2). Headers that describe the cached bytes are kept.
-pub fn updated(stored: &HeaderMap, headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
+pub fn updated_headers(stored: &HeaderMap, headers: &HeaderMap, exchange: ExchangeTimes) -> HeaderMap {
     let mut updated = stored.clone();
-    update(&mut updated, &stored_headers(headers, exchange));
+    update_head(&mut updated, &stored_headers(headers, exchange));
     updated
 }
 
 /// Replaces headers in `head` with those in `new`, except for the headers that describe the cached bytes.
-pub fn update(head: &mut HeaderMap, new: &HeaderMap) {
+pub fn update_head(head: &mut HeaderMap, new: &HeaderMap) {
     // `Vary` must not change either, because it determined the cache key.
     let of_the_bytes = [CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, VARY];
     // A new `Cache-Control` must not be combined with the old `Expires`.
@@ -139,18 +139,18 @@ pub fn update(head: &mut HeaderMap, new: &HeaderMap) {
 /// other headers may be specific to that client.
 pub fn freshness_headers(headers: &HeaderMap) -> HeaderMap {
     const FRESHNESS_HEADERS: [HeaderName; 6] = [AGE, CACHE_CONTROL, DATE, ETAG, EXPIRES, LAST_MODIFIED];
-    filtered(headers, |name| FRESHNESS_HEADERS.contains(name))
+    filter_headers(headers, |name| FRESHNESS_HEADERS.contains(name))
 }
 
 /// Returns the headers that only the original client receives and that are never served from the cache (RFC 9111
 /// 5.2.2.4, 5.2.2.7).
 pub fn private_headers(headers: &HeaderMap) -> HeaderMap {
-    let control = Directives::of_response(headers);
+    let control = Directives::from_response(headers);
     let qualified: Vec<_> = control.header_names("no-cache").chain(control.header_names("private")).collect();
-    filtered(headers, |name| *name == SET_COOKIE || is_end_to_end(name) && qualified.contains(name))
+    filter_headers(headers, |name| *name == SET_COOKIE || is_end_to_end(name) && qualified.contains(name))
 }
 
-pub(super) fn filtered(headers: &HeaderMap, is_kept: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+pub(super) fn filter_headers(headers: &HeaderMap, is_kept: impl Fn(&HeaderName) -> bool) -> HeaderMap {
     headers.iter().filter(|(name, _)| is_kept(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
@@ -168,7 +168,7 @@ pub fn is_unsafe(method: &Method) -> bool {
 /// Returns the URLs whose cached responses must be revalidated after a successful unsafe request: the request URL, and
 /// the URLs in `Location` and `Content-Location` if they have the same origin. A server must not be able to invalidate
 /// other origins. `resolve` resolves a reference against a URL (RFC 3986 5).
-pub fn invalidated(
+pub fn invalidated_urls(
     method: &Method,
     url: &Url,
     status: StatusCode,

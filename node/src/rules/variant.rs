@@ -3,7 +3,7 @@
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, HeaderName, VARY};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
-use super::cache_control::members;
+use super::cache_control::list_members;
 use super::storing::Head;
 use crate::content::{KeyHash, Url};
 
@@ -15,7 +15,7 @@ pub const VARIANTS_MAX: usize = 16;
 
 /// Returns the sorted names of the request headers by which a response varies. Returns `None` if `Vary` is `*`, which
 /// matches no request, or is invalid or too long. A response with a content coding always varies by `Accept-Encoding`.
-pub fn names(headers: &HeaderMap) -> Option<Vec<HeaderName>> {
+pub fn vary_header_names(headers: &HeaderMap) -> Option<Vec<HeaderName>> {
     let mut names = Vec::new();
     for line in headers.get_all(VARY) {
         for name in line.to_str().ok()?.split(',').map(str::trim).filter(|name| !name.is_empty()) {
@@ -54,46 +54,51 @@ pub struct AddedVariant {
 
 impl Variants {
     /// The status that marks a cache entry as a `Variants` record. Real responses are never cached with it.
-    const STATUS: StatusCode = StatusCode::CONTINUE;
-    const GENERATION: HeaderName = HeaderName::from_static("generation");
-    const KEY: HeaderName = HeaderName::from_static("variant");
+    const MARKER_STATUS: StatusCode = StatusCode::CONTINUE;
+    const GENERATION_HEADER: HeaderName = HeaderName::from_static("generation");
+    const KEY_HEADER: HeaderName = HeaderName::from_static("variant");
 
     /// Decodes the record from a cache entry's headers. Returns `None` if the entry is an ordinary response.
-    pub fn read(head: &Head) -> Option<Self> {
+    pub fn from_head(head: &Head) -> Option<Self> {
         let headers = &head.headers;
         let text = |value: &HeaderValue| value.to_str().ok().map(str::to_owned);
         let key = |value: &HeaderValue| u128::from_str_radix(value.to_str().ok()?, 16).ok();
-        (head.status == Self::STATUS).then_some(())?;
+        (head.status == Self::MARKER_STATUS).then_some(())?;
         Some(Self {
-            generation: headers.get(Self::GENERATION).and_then(text)?,
-            names: names(headers).filter(|names| !names.is_empty())?,
-            keys: headers.get_all(Self::KEY).iter().filter_map(key).map(|key| KeyHash(key.to_be_bytes())).collect(),
+            generation: headers.get(Self::GENERATION_HEADER).and_then(text)?,
+            names: vary_header_names(headers).filter(|names| !names.is_empty())?,
+            keys: headers
+                .get_all(Self::KEY_HEADER)
+                .iter()
+                .filter_map(key)
+                .map(|key| KeyHash(key.to_be_bytes()))
+                .collect(),
         })
     }
 
     /// Encodes the record as the headers of a cache entry.
-    pub fn head(&self) -> Head {
+    pub fn to_head(&self) -> Head {
         let mut headers = HeaderMap::new();
-        headers.extend(HeaderValue::try_from(&self.generation).ok().map(|value| (Self::GENERATION, value)));
+        headers.extend(HeaderValue::try_from(&self.generation).ok().map(|value| (Self::GENERATION_HEADER, value)));
         for name in &self.names {
             headers.append(VARY, HeaderValue::from(name.clone()));
         }
         for key in &self.keys {
             if let Ok(value) = HeaderValue::try_from(format!("{:032x}", u128::from_be_bytes(key.0))) {
-                headers.append(Self::KEY, value);
+                headers.append(Self::KEY_HEADER, value);
             }
         }
-        Head { status: Self::STATUS, headers }
+        Head { status: Self::MARKER_STATUS, headers }
     }
 
     /// Returns the cache key of the variant that `request` selects.
-    pub fn key(&self, url: &Url, request: &HeaderMap) -> KeyHash {
+    pub fn variant_key(&self, url: &Url, request: &HeaderMap) -> KeyHash {
         // URLs and headers cannot contain line breaks, so different selections never produce the same text.
         let mut text = format!("{}\n{}", url.as_str(), self.generation);
         for name in &self.names {
             text.push('\n');
             text.push_str(name.as_str());
-            if let Some(value) = normalise(name, request) {
+            if let Some(value) = normalise_header(name, request) {
                 text.push(':');
                 text.push_str(&value);
             }
@@ -101,16 +106,16 @@ impl Variants {
         KeyHash::of(text.as_bytes())
     }
 
-    /// Adds the response to `request`, which varies by `names`, to the `known` variants. If it varies by additional
+    /// Adds the response to `request`, which varies by `names`, to the `existing` variants. If it varies by additional
     /// headers, the record switches to the new `generation` and all existing variants are dropped.
     pub fn add(
-        known: Option<Self>,
+        existing: Option<Self>,
         url: &Url,
         request: &HeaderMap,
         names: &[HeaderName],
         generation: String,
     ) -> AddedVariant {
-        let before = known.unwrap_or(Self { generation: String::new(), names: Vec::new(), keys: Vec::new() });
+        let before = existing.unwrap_or(Self { generation: String::new(), names: Vec::new(), keys: Vec::new() });
         let mut all: Vec<_> = before.names.iter().chain(names).cloned().collect();
         all.sort_by(|a, b| a.as_str().cmp(b.as_str()));
         all.dedup();
@@ -121,8 +126,8 @@ impl Variants {
             true => (before, Vec::new()),
             false => (Self { generation, names: all, keys: Vec::new() }, before.keys),
         };
-        let key = variants.key(url, request);
-        variants.keys.retain(|known| *known != key);
+        let key = variants.variant_key(url, request);
+        variants.keys.retain(|existing| *existing != key);
         variants.keys.push(key);
         let surplus = variants.keys.len().saturating_sub(VARIANTS_MAX);
         superfluous.extend(variants.keys.drain(..surplus));
@@ -132,12 +137,12 @@ impl Variants {
 
 /// Normalises a request header so that equivalent values are equal. Returns `None` for a missing header, which differs
 /// from an empty one (RFC 9110 12.5.3). In `Accept-Encoding`, order and case are ignored.
-fn normalise(name: &HeaderName, request: &HeaderMap) -> Option<String> {
+fn normalise_header(name: &HeaderName, request: &HeaderMap) -> Option<String> {
     let lines: Vec<_> = request.get_all(name).iter().map(|line| String::from_utf8_lossy(line.as_bytes())).collect();
     if lines.is_empty() {
         return None;
     }
-    let all: Vec<_> = lines.iter().flat_map(|line| members(line)).collect();
+    let all: Vec<_> = lines.iter().flat_map(|line| list_members(line)).collect();
     if *name != ACCEPT_ENCODING {
         return Some(all.join(","));
     }
@@ -154,8 +159,9 @@ mod tests {
 
     #[test]
     fn vary_yields_sorted_names_or_none_if_unusable_rfc9110_12_5_5() {
-        let names =
-            |pairs| names(&headers(pairs)).map(|n| n.iter().map(|n| n.to_string()).collect::<Vec<_>>().join(" "));
+        let names = |pairs| {
+            vary_header_names(&headers(pairs)).map(|n| n.iter().map(|n| n.to_string()).collect::<Vec<_>>().join(" "))
+        };
         for (pairs, expected) in [
             (&[][..], Some("")),
             (&[("vary", "")], Some("")),
@@ -180,15 +186,15 @@ mod tests {
 
     #[test]
     fn encoded_response_varies_by_accept_encoding() {
-        assert_eq!(names(&headers(&[("content-encoding", "gzip")])), Some(vec![ACCEPT_ENCODING]));
-        assert_eq!(names(&headers(&[("content-encoding", "identity")])), Some(vec![]));
-        assert_eq!(names(&headers(&[("content-encoding", "gzip"), ("vary", "*")])), None);
+        assert_eq!(vary_header_names(&headers(&[("content-encoding", "gzip")])), Some(vec![ACCEPT_ENCODING]));
+        assert_eq!(vary_header_names(&headers(&[("content-encoding", "identity")])), Some(vec![]));
+        assert_eq!(vary_header_names(&headers(&[("content-encoding", "gzip"), ("vary", "*")])), None);
     }
 
     #[test]
     fn equivalent_request_headers_select_the_same_variant_rfc9111_4_1() {
         let varies = varying(&[ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
-        let key = |pairs| varies.key(&url(), &headers(pairs));
+        let key = |pairs| varies.variant_key(&url(), &headers(pairs));
         for (a, b, same) in [
             (&[][..], &[][..], true),
             (&[], &[("user-agent", "x")], true),
@@ -214,10 +220,10 @@ mod tests {
             list = Variants::add(Some(list), &url(), &request, &[ACCEPT_ENCODING], "2".into()).variants;
         }
         assert_eq!((list.keys.len(), list.generation.as_str()), (3, "1"));
-        let head = list.head();
-        assert_eq!(Variants::read(&head), Some(list));
-        assert_eq!(Variants::read(&Head { status: StatusCode::OK, ..head.clone() }), None);
-        assert_eq!(Variants::read(&Head { headers: HeaderMap::new(), ..head }), None);
+        let head = list.to_head();
+        assert_eq!(Variants::from_head(&head), Some(list));
+        assert_eq!(Variants::from_head(&Head { status: StatusCode::OK, ..head.clone() }), None);
+        assert_eq!(Variants::from_head(&Head { headers: HeaderMap::new(), ..head }), None);
     }
 
     #[test]
@@ -239,7 +245,7 @@ mod tests {
     #[test]
     fn additional_vary_header_changes_all_keys() {
         let before = varying(&[ACCEPT_ENCODING]);
-        let old = before.key(&url(), &HeaderMap::new());
+        let old = before.variant_key(&url(), &HeaderMap::new());
         let more = [http::header::ACCEPT_LANGUAGE];
         let after = Variants::add(Some(before.clone()), &url(), &HeaderMap::new(), &more, "2".into());
         assert_eq!(after.variants.names, [ACCEPT_ENCODING, http::header::ACCEPT_LANGUAGE]);
@@ -259,7 +265,7 @@ mod tests {
             let list = varying(&[http::header::ACCEPT_LANGUAGE]);
             let key = |text: &str| {
                 let value = HeaderValue::from_str(text).unwrap();
-                list.key(&url(), &HeaderMap::from_iter([(http::header::ACCEPT_LANGUAGE, value)]))
+                list.variant_key(&url(), &HeaderMap::from_iter([(http::header::ACCEPT_LANGUAGE, value)]))
             };
             proptest::prop_assert_eq!(key(&a) == key(&b), a == b);
         }

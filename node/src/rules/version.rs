@@ -20,7 +20,7 @@ pub struct Version<'a> {
 
 /// How another version of a file relates to the one that the node has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Comparison {
+pub enum VersionOrder {
     Same,
     Newer,
     Older,
@@ -58,22 +58,22 @@ impl Version<'_> {
     /// Different tags from the same server mean different versions. If `one_server` is false, different tags prove
     /// nothing, because each mirror generates its own. Mirrors do preserve dates. An unknown size does not contradict a
     /// matching tag, but does not confirm a matching date.
-    pub fn compare(self, theirs: Version<'_>, one_server: bool) -> Comparison {
+    pub fn compare(self, theirs: Version<'_>, one_server: bool) -> VersionOrder {
         let is_other_length = self.total.zip(theirs.total).is_some_and(|(ours, theirs)| ours != theirs);
         let tag = theirs.headers.get(ETAG).filter(|_| self.headers.contains_key(ETAG));
         let same_tag = tag.map(|b| etags(self.headers).any(|a| a == b || weakly_equal(a.as_bytes(), b.as_bytes())));
         let told_apart = one_server && same_tag == Some(false);
         let strong = tag.is_some_and(|b| etags(self.headers).any(|a| a == b) && !b.as_bytes().starts_with(b"W/"));
-        match (date(self.headers, LAST_MODIFIED), date(theirs.headers, LAST_MODIFIED)) {
-            _ if self.digest.is_some() && self.digest == theirs.digest => Comparison::Same,
-            _ if strong && !is_other_length => Comparison::Same,
+        match (date_header(self.headers, LAST_MODIFIED), date_header(theirs.headers, LAST_MODIFIED)) {
+            _ if self.digest.is_some() && self.digest == theirs.digest => VersionOrder::Same,
+            _ if strong && !is_other_length => VersionOrder::Same,
             // A weak tag only guarantees equivalent meaning, so the dates must not differ either.
             (a, b) if same_tag == Some(true) && !is_other_length && (a == b || a.is_none() || b.is_none()) => {
-                Comparison::Same
+                VersionOrder::Same
             }
-            (Some(a), Some(b)) if a == b && theirs.total == self.total && !told_apart => Comparison::Same,
-            (Some(a), Some(b)) if b < a && !is_in_future(a, theirs.headers) => Comparison::Older,
-            _ => Comparison::Newer,
+            (Some(a), Some(b)) if a == b && theirs.total == self.total && !told_apart => VersionOrder::Same,
+            (Some(a), Some(b)) if b < a && !is_in_future(a, theirs.headers) => VersionOrder::Older,
+            _ => VersionOrder::Newer,
         }
     }
 
@@ -92,7 +92,7 @@ impl Version<'_> {
 /// Returns whether `modified` is in the future according to the response's `Date`, allowing one day of clock skew. Such
 /// a date cannot be used to order versions.
 fn is_in_future(modified: SystemTime, theirs: &HeaderMap) -> bool {
-    date(theirs, DATE).is_some_and(|now| modified > now + Duration::from_secs(24 * 3600))
+    date_header(theirs, DATE).is_some_and(|now| modified > now + Duration::from_secs(24 * 3600))
 }
 
 /// Returns whether the headers contain a validator for a conditional request.
@@ -103,11 +103,11 @@ pub fn has_validators(headers: &HeaderMap) -> bool {
 /// Returns whether changed content is certain to get a different entity tag. A date alone is not enough, because
 /// reproducible builds always use the same one.
 pub fn distinguishes_versions(headers: &HeaderMap) -> bool {
-    headers.contains_key(ETAG) && !date(headers, LAST_MODIFIED).is_some_and(is_placeholder_date)
+    headers.contains_key(ETAG) && !date_header(headers, LAST_MODIFIED).is_some_and(is_placeholder_date)
 }
 
 /// Returns the conditional headers for revalidating a cached response (RFC 9110 13.1).
-pub fn conditions(headers: &HeaderMap) -> HeaderMap {
+pub fn conditional_headers(headers: &HeaderMap) -> HeaderMap {
     let mut conditions = HeaderMap::new();
     let tags: Vec<&[u8]> = etags(headers).map(HeaderValue::as_bytes).collect();
     if let (false, Ok(tags)) = (tags.is_empty(), HeaderValue::from_bytes(&tags.join(&b", "[..]))) {
@@ -121,7 +121,7 @@ pub fn conditions(headers: &HeaderMap) -> HeaderMap {
 
 /// Returns whether a 304 applies to the cached response (RFC 9111 4.3.4). If it names another version, the caller must
 /// repeat the request without conditions.
-pub fn validates(stored: &HeaderMap, headers: &HeaderMap) -> bool {
+pub fn validates_stored(stored: &HeaderMap, headers: &HeaderMap) -> bool {
     match (headers.get(ETAG), headers.get(LAST_MODIFIED)) {
         (Some(theirs), _) if theirs.as_bytes().starts_with(b"W/") => {
             etags(stored).any(|ours| weakly_equal(ours.as_bytes(), theirs.as_bytes()))
@@ -149,7 +149,7 @@ fn is_opaque_tag(tag: &[u8]) -> bool {
 }
 
 /// Parses a date header. Returns `None` if it is missing, repeated or invalid.
-pub fn date(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
+pub fn date_header(headers: &HeaderMap, name: HeaderName) -> Option<SystemTime> {
     httpdate::parse_http_date(single_value(headers, name)?.to_str().ok()?).ok()
 }
 
@@ -165,17 +165,17 @@ mod tests {
     use super::*;
 
     const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
-    const ELEVEN: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
+    const ELEVEN_AM: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
 
     fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
         pairs.iter().map(|(n, v)| (HeaderName::from_static(n), HeaderValue::from_static(v))).collect()
     }
 
-    fn compared(
+    fn compare_headers(
         ours: &[(&'static str, &'static str)],
         theirs: &[(&'static str, &'static str)],
         one: bool,
-    ) -> Comparison {
+    ) -> VersionOrder {
         let length =
             theirs.iter().find(|(name, _)| *name == "content-length").map(|(_, length)| length.parse().unwrap());
         let (ours, theirs) = (headers(ours), headers(theirs));
@@ -192,40 +192,40 @@ mod tests {
         let (short, long) = (("content-length", "10"), ("content-length", "11"));
         let (weak, other_weak) = (("etag", "W/\"a\""), ("etag", "W/\"b\""));
         for (ours, theirs, version) in [
-            (vec![weak], vec![weak], Comparison::Same),
-            (vec![weak, monday], vec![weak, monday, short], Comparison::Same),
-            (vec![weak, monday], vec![weak, short], Comparison::Same),
-            (vec![weak, monday], vec![weak, tuesday, short], Comparison::Newer),
-            (vec![("etag", "bare")], vec![("etag", "bare"), short], Comparison::Same),
-            (vec![weak], vec![a, short], Comparison::Same),
-            (vec![weak], vec![weak, long], Comparison::Newer),
-            (vec![weak, monday], vec![other_weak, monday, short], Comparison::Newer),
-            (vec![a], vec![a, short], Comparison::Same),
-            (vec![a], vec![a, long], Comparison::Newer),
-            (vec![a], vec![b], Comparison::Newer),
-            (vec![a, monday], vec![b, monday, short], Comparison::Newer),
-            (vec![monday], vec![monday, short], Comparison::Same),
-            (vec![monday], vec![monday, long], Comparison::Newer),
-            (vec![monday], vec![monday], Comparison::Newer),
-            (vec![monday], vec![tuesday], Comparison::Newer),
-            (vec![tuesday], vec![monday], Comparison::Older),
-            (vec![a, tuesday], vec![b, monday], Comparison::Older),
-            (vec![tuesday], vec![monday, ("date", "Mon, 02 Jan 2023 03:04:05 GMT")], Comparison::Older),
-            (vec![tuesday], vec![monday, ("date", "Mon, 02 Jan 2023 03:04:04 GMT")], Comparison::Newer),
-            (vec![], vec![], Comparison::Newer),
-            (vec![monday], vec![], Comparison::Newer),
+            (vec![weak], vec![weak], VersionOrder::Same),
+            (vec![weak, monday], vec![weak, monday, short], VersionOrder::Same),
+            (vec![weak, monday], vec![weak, short], VersionOrder::Same),
+            (vec![weak, monday], vec![weak, tuesday, short], VersionOrder::Newer),
+            (vec![("etag", "bare")], vec![("etag", "bare"), short], VersionOrder::Same),
+            (vec![weak], vec![a, short], VersionOrder::Same),
+            (vec![weak], vec![weak, long], VersionOrder::Newer),
+            (vec![weak, monday], vec![other_weak, monday, short], VersionOrder::Newer),
+            (vec![a], vec![a, short], VersionOrder::Same),
+            (vec![a], vec![a, long], VersionOrder::Newer),
+            (vec![a], vec![b], VersionOrder::Newer),
+            (vec![a, monday], vec![b, monday, short], VersionOrder::Newer),
+            (vec![monday], vec![monday, short], VersionOrder::Same),
+            (vec![monday], vec![monday, long], VersionOrder::Newer),
+            (vec![monday], vec![monday], VersionOrder::Newer),
+            (vec![monday], vec![tuesday], VersionOrder::Newer),
+            (vec![tuesday], vec![monday], VersionOrder::Older),
+            (vec![a, tuesday], vec![b, monday], VersionOrder::Older),
+            (vec![tuesday], vec![monday, ("date", "Mon, 02 Jan 2023 03:04:05 GMT")], VersionOrder::Older),
+            (vec![tuesday], vec![monday, ("date", "Mon, 02 Jan 2023 03:04:04 GMT")], VersionOrder::Newer),
+            (vec![], vec![], VersionOrder::Newer),
+            (vec![monday], vec![], VersionOrder::Newer),
         ] {
-            assert_eq!(compared(&ours, &theirs, true), version, "{ours:?} {theirs:?}");
+            assert_eq!(compare_headers(&ours, &theirs, true), version, "{ours:?} {theirs:?}");
         }
         for (ours, theirs, version) in [
-            (vec![a, monday], vec![b, monday, short], Comparison::Same),
-            (vec![a, monday], vec![b, monday, long], Comparison::Newer),
-            (vec![a, monday], vec![b, monday], Comparison::Newer),
-            (vec![a, monday], vec![b, tuesday, short], Comparison::Newer),
-            (vec![a, tuesday], vec![b, monday, short], Comparison::Older),
-            (vec![a], vec![b, short], Comparison::Newer),
+            (vec![a, monday], vec![b, monday, short], VersionOrder::Same),
+            (vec![a, monday], vec![b, monday, long], VersionOrder::Newer),
+            (vec![a, monday], vec![b, monday], VersionOrder::Newer),
+            (vec![a, monday], vec![b, tuesday, short], VersionOrder::Newer),
+            (vec![a, tuesday], vec![b, monday, short], VersionOrder::Older),
+            (vec![a], vec![b, short], VersionOrder::Newer),
         ] {
-            assert_eq!(compared(&ours, &theirs, false), version, "{ours:?} {theirs:?}");
+            assert_eq!(compare_headers(&ours, &theirs, false), version, "{ours:?} {theirs:?}");
         }
     }
 
@@ -254,12 +254,12 @@ mod tests {
             (&[("etag", "W/\"a\"")], &[("etag", "\"a\"")], false),
             (&[("last-modified", NOON)], &[("etag", "\"a\"")], false),
             (&[("last-modified", NOON)], &[("last-modified", NOON)], true),
-            (&[("last-modified", NOON)], &[("last-modified", ELEVEN)], false),
-            (&[("etag", "\"a\""), ("last-modified", NOON)], &[("etag", "\"a\""), ("last-modified", ELEVEN)], true),
-            (&[("etag", "\"a\"")], &[("last-modified", ELEVEN)], true),
+            (&[("last-modified", NOON)], &[("last-modified", ELEVEN_AM)], false),
+            (&[("etag", "\"a\""), ("last-modified", NOON)], &[("etag", "\"a\""), ("last-modified", ELEVEN_AM)], true),
+            (&[("etag", "\"a\"")], &[("last-modified", ELEVEN_AM)], true),
             (&[], &[], true),
         ] {
-            assert_eq!(validates(&headers(stored), &headers(named)), valid, "{stored:?} {named:?}");
+            assert_eq!(validates_stored(&headers(stored), &headers(named)), valid, "{stored:?} {named:?}");
         }
     }
 }

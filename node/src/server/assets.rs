@@ -4,17 +4,17 @@ use bytes::Bytes;
 use http::header::{CACHE_CONTROL, ETAG, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
-use super::pages::text;
+use super::pages::text_response;
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const STYLE: &str = "text/css; charset=utf-8";
+const JAVASCRIPT_TYPE: &str = "text/javascript; charset=utf-8";
+const CSS_TYPE: &str = "text/css; charset=utf-8";
 
 /// The name under `/-/assets/`, the content type and the content of each file.
 const ASSETS: [(&str, &str, &str); 6] = [
-    ("page.css", STYLE, include_str!("assets/page.css")),
-    ("page.js", SCRIPT, include_str!("assets/page.js")),
-    ("uplot.css", STYLE, include_str!("assets/uplot.css")),
-    ("uplot.js", SCRIPT, include_str!("assets/uplot.js")),
+    ("page.css", CSS_TYPE, include_str!("assets/page.css")),
+    ("page.js", JAVASCRIPT_TYPE, include_str!("assets/page.js")),
+    ("uplot.css", CSS_TYPE, include_str!("assets/uplot.css")),
+    ("uplot.js", JAVASCRIPT_TYPE, include_str!("assets/uplot.js")),
     ("uplot.LICENSE", "text/plain; charset=utf-8", include_str!("assets/uplot.LICENSE")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
@@ -22,13 +22,14 @@ const ASSETS: [(&str, &str, &str); 6] = [
 /// Serves the asset at `path`, with 304 if the client's `ETag` matches. Returns `None` for other paths.
 pub(super) fn respond(path: &str, headers: &HeaderMap) -> Option<Response<Bytes>> {
     let name = path.split('?').next()?.strip_prefix("/-/assets/")?;
-    let (_, kind, content) = ASSETS.into_iter().find(|(known, ..)| *known == name)?;
+    let (_, kind, content) = ASSETS.into_iter().find(|(client_etags, ..)| *client_etags == name)?;
     let tag = format!("\"{}\"", blake3::hash(content.as_bytes()).to_hex().get(..16)?);
-    let known = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
-    let mut response = match known.is_some_and(|tags| tags.split(',').any(|known| known.trim() == tag)) {
-        true => text(StatusCode::NOT_MODIFIED, kind, Bytes::new()),
-        false => text(StatusCode::OK, kind, Bytes::from_static(content.as_bytes())),
-    };
+    let client_etags = headers.get(IF_NONE_MATCH).and_then(|tags| tags.to_str().ok());
+    let mut response =
+        match client_etags.is_some_and(|tags| tags.split(',').any(|client_etags| client_etags.trim() == tag)) {
+            true => text_response(StatusCode::NOT_MODIFIED, kind, Bytes::new()),
+            false => text_response(StatusCode::OK, kind, Bytes::from_static(content.as_bytes())),
+        };
     let headers = response.headers_mut();
     // An upgrade can change the assets, so browsers must revalidate them on every use.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));

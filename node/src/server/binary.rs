@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::OnceCell;
 
-use super::pages::text;
+use super::pages::text_response;
 use crate::fault::Fault;
 use crate::os::mapping::Mapping;
 use crate::os::tasks;
@@ -46,8 +46,8 @@ pub(super) async fn respond(path: &str, node: &str) -> Option<Response<Bytes>> {
     let file_name = path.strip_prefix(DIR)?;
     if file_name == SCRIPT {
         return Some(match describe().await {
-            Ok(program) => text(StatusCode::OK, "text/x-shellscript; charset=utf-8", script(&program, node)),
-            Err(fault) => text(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{fault}\n")),
+            Ok(program) => text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script(&program, node)),
+            Err(fault) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{fault}\n")),
         });
     }
     let machine = machine();
@@ -56,11 +56,13 @@ pub(super) async fn respond(path: &str, node: &str) -> Option<Response<Bytes>> {
             "this node runs on {machine} and serves the binary only for that architecture: {DIR}{}\n",
             name(&machine)
         );
-        return Some(text(StatusCode::NOT_FOUND, "text/plain", there));
+        return Some(text_response(StatusCode::NOT_FOUND, "text/plain", there));
     }
     Some(match running() {
-        Ok(program) => text(StatusCode::OK, "application/octet-stream", program.bytes(0..program.len())),
-        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{}\n", unreadable(&error))),
+        Ok(program) => text_response(StatusCode::OK, "application/octet-stream", program.bytes(0..program.len())),
+        Err(error) => {
+            text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{}\n", unreadable(&error)))
+        }
     })
 }
 
@@ -68,7 +70,7 @@ pub(super) async fn respond(path: &str, node: &str) -> Option<Response<Bytes>> {
 pub(super) async fn describe() -> Result<BinaryInfo, Fault> {
     static DIGEST: OnceCell<String> = OnceCell::const_new();
     let digest = || async {
-        let read = tasks::blocking("digest of the program", || {
+        let read = tasks::run_blocking("digest of the program", || {
             running().map(|program| Sha256::digest(program.bytes(0..program.len())))
         });
         let digest = read.await.map_err(|_| Fault::internal("cannot read the imirror binary"))?;

@@ -12,10 +12,10 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http_body::{Body, Frame, SizeHint};
 
-use super::meter::Meter;
+use super::meter::ResponseMeter;
 use crate::fault::{Cause, Fault};
-use crate::fetch::Reader;
-use crate::proxy::{Content, Proxy, Segments, StoredContent};
+use crate::fetch::DownloadReader;
+use crate::proxy::{Proxy, ResponseContent, Segments, StoredContent};
 use crate::upstream::UpstreamBody;
 
 /// Maximum size of one piece. It is large enough to need few calls, and small enough to be fair to other clients.
@@ -23,36 +23,36 @@ const CHUNK_BYTES: u64 = 2 * 1024 * 1024;
 
 /// A response body for hyper. If it is dropped before its end, the client has disconnected.
 pub(super) struct ResponseBody {
-    source: Source,
+    source: BodySource,
     segments: Segments,
-    meter: Meter,
+    meter: ResponseMeter,
 }
 
-enum Source {
+enum BodySource {
     Done,
     Text(Bytes),
     Stored(StoredContent),
-    Growing(Box<Reader>),
-    Passed(Box<UpstreamBody>),
+    Partial(Box<DownloadReader>),
+    PassedThrough(Box<UpstreamBody>),
     Live(BoxStream<'static, Bytes>),
-    Waiting(BoxFuture<'static, (Source, Result<Option<Bytes>, Fault>)>),
+    Waiting(BoxFuture<'static, (BodySource, Result<Option<Bytes>, Fault>)>),
     Failed(Fault),
 }
 
 impl ResponseBody {
-    pub(super) fn new(content: Content, meter: Meter) -> Self {
+    pub(super) fn new(content: ResponseContent, meter: ResponseMeter) -> Self {
         let (source, segments) = match content {
-            Content::Empty => (Source::Done, Segments::default()),
-            Content::Text(text) if text.is_empty() => (Source::Done, Segments::default()),
-            Content::Text(text) => (Source::Text(text), Segments::default()),
-            Content::Stored(stored, segments) => (Source::Stored(stored), segments),
-            Content::Growing(reader, segments) => (Source::Growing(reader), segments),
-            Content::Passed(body) => (Source::Passed(body), Segments::default()),
-            Content::Live(texts) => (Source::Live(texts), Segments::default()),
+            ResponseContent::Empty => (BodySource::Done, Segments::default()),
+            ResponseContent::Text(text) if text.is_empty() => (BodySource::Done, Segments::default()),
+            ResponseContent::Text(text) => (BodySource::Text(text), Segments::default()),
+            ResponseContent::Stored(stored, segments) => (BodySource::Stored(stored), segments),
+            ResponseContent::Partial(reader, segments) => (BodySource::Partial(reader), segments),
+            ResponseContent::PassedThrough(body) => (BodySource::PassedThrough(body), Segments::default()),
+            ResponseContent::Live(texts) => (BodySource::Live(texts), Segments::default()),
         };
         let mut body = Self { source, segments, meter };
-        if matches!(body.source, Source::Done) {
-            body.meter.complete();
+        if matches!(body.source, BodySource::Done) {
+            body.meter.mark_complete();
         }
         body
     }
@@ -60,24 +60,24 @@ impl ResponseBody {
     /// Returns the next piece of an object or download if it is in memory or in the page cache.
     fn ready_chunk(&mut self, range: Range<u64>) -> Option<Bytes> {
         // Reuse the request's start time for the first piece, so that short responses read the clock only once.
-        let now = || match self.meter.bytes() {
+        let now = || match self.meter.sent_bytes() {
             0 => self.meter.started(),
             _ => self.meter.client().service.clock.now(),
         };
         let bytes = match &self.source {
-            Source::Stored(stored) => stored.blob.ready(range, now())?,
-            Source::Growing(reader) => reader.ready(range)?,
+            BodySource::Stored(stored) => stored.blob.ready_bytes(range, now())?,
+            BodySource::Partial(reader) => reader.ready_bytes(range)?,
             _ => return None,
         };
-        self.note_mapping();
+        self.register_mapping();
         Some(bytes)
     }
 
     /// Tells the connection that the next frame may be a slice of a mapped file.
-    fn note_mapping(&self) {
+    fn register_mapping(&self) {
         let mapping = match &self.source {
-            Source::Stored(stored) => stored.blob.mapping(),
-            Source::Growing(reader) => reader.mapping(),
+            BodySource::Stored(stored) => stored.blob.mapping(),
+            BodySource::Partial(reader) => reader.mapping(),
             _ => None,
         };
         if let Some(mapping) = mapping {
@@ -87,35 +87,35 @@ impl ResponseBody {
 
     /// Starts waiting for the next piece.
     fn wait_for(&mut self, range: Range<u64>) {
-        self.source = match std::mem::replace(&mut self.source, Source::Done) {
-            Source::Stored(stored) => {
+        self.source = match std::mem::replace(&mut self.source, BodySource::Done) {
+            BodySource::Stored(stored) => {
                 let proxy = self.meter.client().service.proxy.clone();
-                Source::Waiting(Box::pin(async move {
-                    match stored.blob.bytes(range.clone()).await {
-                        Ok(bytes) => (Source::Stored(stored), Ok(Some(bytes))),
-                        Err(fault) => rescue(proxy, stored, range, fault).await,
+                BodySource::Waiting(Box::pin(async move {
+                    match stored.blob.read_bytes(range.clone()).await {
+                        Ok(bytes) => (BodySource::Stored(stored), Ok(Some(bytes))),
+                        Err(fault) => read_after_refetch(proxy, stored, range, fault).await,
                     }
                 }))
             }
-            Source::Growing(reader) => Source::Waiting(Box::pin(follow(reader, range))),
+            BodySource::Partial(reader) => BodySource::Waiting(Box::pin(read_from_download(reader, range))),
             other => other,
         };
     }
 
     fn finish<T>(&mut self) -> Poll<Option<T>> {
-        self.source = Source::Done;
-        self.meter.complete();
+        self.source = BodySource::Done;
+        self.meter.mark_complete();
         Poll::Ready(None)
     }
 
-    fn send(&mut self, bytes: Bytes) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
-        self.meter.sent(bytes.len() as u64);
+    fn send_frame(&mut self, bytes: Bytes) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
+        self.meter.add_sent_bytes(bytes.len() as u64);
         let more_at_hand =
-            matches!(self.source, Source::Stored(_)) && self.segments.remaining().is_some_and(|rest| rest > 0);
+            matches!(self.source, BodySource::Stored(_)) && self.segments.remaining().is_some_and(|rest| rest > 0);
         self.meter.client().outbox.expect_more(more_at_hand);
         // hyper does not poll again once it has received `Content-Length` bytes.
         if self.segments.remaining() == Some(0) {
-            self.meter.complete();
+            self.meter.mark_complete();
         }
         Poll::Ready(Some(Ok(Frame::data(bytes))))
     }
@@ -123,32 +123,35 @@ impl ResponseBody {
     /// Aborts the response on the next poll. On an error, hyper discards unsent data, which can include the headers.
     /// Returning `PendingChanges` first makes hyper flush that data.
     fn fail(&mut self, fault: Fault, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
-        self.meter.failed(&fault);
-        self.source = Source::Failed(fault);
+        self.meter.record_failure(&fault);
+        self.source = BodySource::Failed(fault);
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 }
 
-async fn follow(mut reader: Box<Reader>, range: Range<u64>) -> (Source, Result<Option<Bytes>, Fault>) {
-    let next = reader.next(range).await;
-    (Source::Growing(reader), next)
+async fn read_from_download(
+    mut reader: Box<DownloadReader>,
+    range: Range<u64>,
+) -> (BodySource, Result<Option<Bytes>, Fault>) {
+    let next = reader.next_chunk(range).await;
+    (BodySource::Partial(reader), next)
 }
 
 /// Continues a response from upstream after the cached object proved unusable, if upstream still has the same version.
-async fn rescue(
+async fn read_after_refetch(
     proxy: Proxy,
     stored: StoredContent,
     range: Range<u64>,
     fault: Fault,
-) -> (Source, Result<Option<Bytes>, Fault>) {
+) -> (BodySource, Result<Option<Bytes>, Fault>) {
     if !matches!(fault.cause, Cause::Corrupt { .. } | Cause::Disk { .. }) {
-        return (Source::Done, Err(fault));
+        return (BodySource::Done, Err(fault));
     }
     tracing::warn!(url = %stored.entry.url, %fault, "a cached object is unusable; downloading the rest again");
-    match proxy.rescue(&stored.entry).await {
-        Ok(reader) => follow(Box::new(reader), range).await,
-        Err(fault) => (Source::Done, Err(fault)),
+    match proxy.refetch_damaged(&stored.entry).await {
+        Ok(reader) => read_from_download(Box::new(reader), range).await,
+        Err(fault) => (BodySource::Done, Err(fault)),
     }
 }
 
@@ -160,59 +163,59 @@ impl Body for ResponseBody {
         let this = &mut *self;
         loop {
             match &mut this.source {
-                Source::Done => return Poll::Ready(None),
-                Source::Failed(fault) => {
+                BodySource::Done => return Poll::Ready(None),
+                BodySource::Failed(fault) => {
                     let fault = fault.clone();
-                    this.source = Source::Done;
+                    this.source = BodySource::Done;
                     return Poll::Ready(Some(Err(fault)));
                 }
-                Source::Text(text) => {
+                BodySource::Text(text) => {
                     let text = std::mem::take(text);
-                    this.source = Source::Done;
-                    let sent = this.send(text);
-                    this.meter.complete();
+                    this.source = BodySource::Done;
+                    let sent = this.send_frame(text);
+                    this.meter.mark_complete();
                     return sent;
                 }
-                Source::Passed(body) => match ready!(Pin::new(body).poll_frame(cx)) {
+                BodySource::PassedThrough(body) => match ready!(Pin::new(body).poll_frame(cx)) {
                     Some(Ok(frame)) => {
-                        this.meter.sent(frame.data_ref().map_or(0, |data| data.len() as u64));
-                        if let Source::Passed(body) = &this.source
-                            && body.length().is_some_and(|length| this.meter.bytes() >= length)
+                        this.meter.add_sent_bytes(frame.data_ref().map_or(0, |data| data.len() as u64));
+                        if let BodySource::PassedThrough(body) = &this.source
+                            && body.length().is_some_and(|length| this.meter.sent_bytes() >= length)
                         {
-                            this.meter.complete();
+                            this.meter.mark_complete();
                         }
                         return Poll::Ready(Some(Ok(frame)));
                     }
                     Some(Err(fault)) => return this.fail(fault, cx),
                     None => return this.finish(),
                 },
-                Source::Live(texts) => match ready!(texts.poll_next_unpin(cx)) {
-                    Some(text) => return this.send(text),
+                BodySource::Live(texts) => match ready!(texts.poll_next_unpin(cx)) {
+                    Some(text) => return this.send_frame(text),
                     None => return this.finish(),
                 },
-                Source::Waiting(pending) => {
+                BodySource::Waiting(pending) => {
                     let (source, next) = ready!(pending.as_mut().poll(cx));
                     this.source = source;
                     match next {
                         Ok(Some(bytes)) => {
-                            this.note_mapping();
+                            this.register_mapping();
                             this.segments.advance(bytes.len() as u64);
-                            return this.send(bytes);
+                            return this.send_frame(bytes);
                         }
                         Ok(None) if this.segments.open_ended() => return this.finish(),
                         Ok(None) => return this.fail(Fault::internal("the content ended early"), cx),
                         Err(fault) => return this.fail(fault, cx),
                     }
                 }
-                Source::Stored(_) | Source::Growing(_) => {
-                    if let Some(text) = this.segments.text() {
-                        return this.send(text);
+                BodySource::Stored(_) | BodySource::Partial(_) => {
+                    if let Some(text) = this.segments.take_text() {
+                        return this.send_frame(text);
                     }
-                    let Some(range) = this.segments.data(CHUNK_BYTES) else { return this.finish() };
+                    let Some(range) = this.segments.next_data_range(CHUNK_BYTES) else { return this.finish() };
                     match this.ready_chunk(range.clone()) {
                         Some(bytes) => {
                             this.segments.advance(bytes.len() as u64);
-                            return this.send(bytes);
+                            return this.send_frame(bytes);
                         }
                         None => this.wait_for(range),
                     }
@@ -222,15 +225,15 @@ impl Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.source, Source::Done)
+        matches!(self.source, BodySource::Done)
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.source {
-            Source::Done => SizeHint::with_exact(0),
-            Source::Text(text) => SizeHint::with_exact(text.len() as u64),
-            Source::Passed(body) => body.size_hint(),
-            Source::Live(_) => SizeHint::default(),
+            BodySource::Done => SizeHint::with_exact(0),
+            BodySource::Text(text) => SizeHint::with_exact(text.len() as u64),
+            BodySource::PassedThrough(body) => body.size_hint(),
+            BodySource::Live(_) => SizeHint::default(),
             _ => self.segments.remaining().map_or_else(SizeHint::default, SizeHint::with_exact),
         }
     }

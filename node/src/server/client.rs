@@ -25,21 +25,21 @@ use tokio::task::coop;
 
 use super::body::ResponseBody;
 use super::connection_limit::{ConnectionLimiter, HEAD_TIMEOUT};
-use super::fast_path::{End, FastPath};
+use super::fast_path::{FastPath, FastPathExit};
 use super::head_timer::HeadTimer;
-use super::meter::{Meter, RequestTarget};
+use super::meter::{RequestTarget, ResponseMeter};
 use super::pages::{self, Operations};
 use super::pipeline::Pipeline;
 use super::redirected::ProbedHosts;
-use super::tap::Tap;
+use super::tap::PipelineTap;
 use crate::config;
 use crate::family::client_of;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Clock;
 use crate::os::sendfile::{MappingQueue, SendfileStream};
 use crate::os::{net, tasks};
-use crate::proxy::read_ahead::Slots;
-use crate::proxy::{ClientConnection, Content, Proxy, ProxyResponse, RequestLineRef};
+use crate::proxy::read_ahead::ReadAheadSlots;
+use crate::proxy::{ClientConnection, Proxy, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::repository::KnownRepositories;
 use crate::telemetry::{Outcome, Subject, Telemetry};
 
@@ -91,7 +91,7 @@ pub struct ClientService {
     pub name: String,
     pub clock: Clock,
     pub hosts: ProbedHosts,
-    pub read_ahead: Slots,
+    pub read_ahead: ReadAheadSlots,
 }
 
 impl ClientService {
@@ -109,14 +109,14 @@ impl ClientService {
         while let Some(in_line) = limiter.join_queue().await {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
-                () = stopped(&mut stop) => break,
+                () = wait_for_stop(&mut stop) => break,
             };
             match accepted {
                 Ok((stream, peer)) => {
                     let (service, limiter, stop) = (self.clone(), limiter.clone(), stop.clone());
                     tasks::spawn("client", async move {
                         match limiter.acquire(in_line).await {
-                            Some(_place) => service.connection(stream, peer, &limiter, stop).await,
+                            Some(_place) => service.serve_connection(stream, peer, &limiter, stop).await,
                             None => service.reject(stream, &limiter).await,
                         }
                     });
@@ -133,12 +133,12 @@ impl ClientService {
     }
 
     async fn reject(&self, stream: TcpStream, limiter: &ConnectionLimiter) {
-        let fault = Fault::new(Cause::Limit { detail: limiter.reason().into() });
-        self.telemetry.failed(self.clock.now(), "new client connections", &fault);
+        let fault = Fault::new(Cause::Limit { detail: limiter.rejection_reason().into() });
+        self.telemetry.count_and_record_failure(self.clock.now(), "new client connections", &fault);
         limiter.reject(stream).await;
     }
 
-    async fn connection(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
         peer: SocketAddr,
@@ -152,11 +152,11 @@ impl ClientService {
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(WRITE_TIMEOUT));
         let (local, destination) = (stream.local_addr().ok(), net::original_destination(&stream));
         let mut stream = SendfileStream::new(stream);
-        let outbox = stream.outbox();
+        let outbox = stream.mapping_queue();
         let address = peer.ip().to_canonical();
-        let client = Client::of(self, address, local, destination, outbox);
+        let client = Client::new(self, address, local, destination, outbox);
         let stop_signal = stop.clone();
-        let mut stopped = std::pin::pin!(coop::unconstrained(stopped(&mut stop)));
+        let mut stopped = std::pin::pin!(coop::unconstrained(wait_for_stop(&mut stop)));
         let (mut listening, mut is_stopping) = (false, false);
         // Poll the stop signal once to register the waker, and again only when it has changed. Polling it on every
         // wake-up measurably slows memory hits.
@@ -169,16 +169,16 @@ impl ClientService {
         };
         if client.permitted {
             let mut fast = FastPath::new(&client, &mut stream, limiter.clone());
-            let end = future::poll_fn(|cx| match fast.poll(cx) {
+            let end = future::poll_fn(|cx| match fast.poll_connection(cx) {
                 Poll::Pending if is_to_stop(cx) && fast.is_between_responses() => Poll::Ready(fast.pass_to_hyper()),
                 end => end,
             });
-            if end.await == End::Closed {
+            if end.await == FastPathExit::Closed {
                 return;
             }
         }
         let pipeline = Pipeline::new(client.clone());
-        let tap = Tap::new(stream, pipeline.clone());
+        let tap = PipelineTap::new(stream, pipeline.clone());
         let service = service_fn(|request| pipeline.handle(request));
         let connection = http1::Builder::new()
             .timer(HeadTimer::new(limiter.clone()))
@@ -219,7 +219,7 @@ impl ClientService {
 }
 
 impl Client {
-    pub(super) fn of(
+    pub(super) fn new(
         service: Arc<ClientService>,
         address: IpAddr,
         local: Option<SocketAddr>,
@@ -247,13 +247,14 @@ impl Client {
 
     /// Serves a hot object synchronously, without allocating a future.
     pub(super) fn handle_fast_path(self: &Arc<Self>, request: &Request<Incoming>) -> Option<Response<ResponseBody>> {
-        let line = RequestLineRef::of(request.method(), request.uri(), request.headers()).filter(|_| self.permitted)?;
+        let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
+            .filter(|_| self.permitted)?;
         let now = self.service.clock.now();
         let found = self.service.proxy.fast_path_hit(line, now)?;
-        self.service.proxy.takes(&found, now);
-        let mut meter = Meter::start(self, now, request.method(), |name| request.headers().get(name).cloned());
+        self.service.proxy.try_record_hit(&found, now);
+        let mut meter = ResponseMeter::start(self, now, request.method(), |name| request.headers().get(name).cloned());
         meter.record_fast_path(&found);
-        Some(respond(found.response(), meter, requests_keep_alive(request.headers())))
+        Some(into_http_response(found.response(), meter, requests_keep_alive(request.headers())))
     }
 
     async fn handle_async(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ResponseBody> {
@@ -262,33 +263,37 @@ impl Client {
             *request.uri_mut() = uri;
             request.headers_mut().entry(AUTHORIZATION).or_insert(authorization);
         }
-        let (meter, names_keep_alive) = (self.meter(&request), requests_keep_alive(request.headers()));
-        let (reply, meter) = self.reply(request.map(Some), meter).await;
-        respond(reply, meter, names_keep_alive)
+        let (meter, names_keep_alive) = (self.start_meter(&request), requests_keep_alive(request.headers()));
+        let (reply, meter) = self.build_response(request.map(Some), meter).await;
+        into_http_response(reply, meter, names_keep_alive)
     }
 
-    pub(super) fn meter<B>(self: &Arc<Self>, request: &Request<B>) -> Meter {
+    pub(super) fn start_meter<B>(self: &Arc<Self>, request: &Request<B>) -> ResponseMeter {
         let header = |name| request.headers().get(name).cloned();
-        let mut meter = Meter::start(self, self.service.clock.now(), request.method(), header);
+        let mut meter = ResponseMeter::start(self, self.service.clock.now(), request.method(), header);
         // Log even targets that cannot be parsed, because administrators search the access log for mistyped URLs.
         meter.set_target(RequestTarget::Text(request.uri().to_string()), Subject::Other);
         meter
     }
 
     /// Handles a request. A request that is read ahead has no body.
-    pub(super) async fn reply(&self, request: Request<Option<Incoming>>, mut meter: Meter) -> (ProxyResponse, Meter) {
+    pub(super) async fn build_response(
+        &self,
+        request: Request<Option<Incoming>>,
+        mut meter: ResponseMeter,
+    ) -> (ProxyResponse, ResponseMeter) {
         let head_only = request.method() == Method::HEAD;
         let is_connect = request.method() == Method::CONNECT;
         let service = &self.service;
         let mut reply = match self.permitted {
             true => service.route(request, self, &mut meter).await.unwrap_or_else(|fault| {
-                service.telemetry.failed(service.clock.now(), meter.target(), &fault);
+                service.telemetry.count_and_record_failure(service.clock.now(), meter.target(), &fault);
                 ProxyResponse::fault(&fault, "this request", &service.name)
             }),
-            false => service.denied(self.address, request.uri().path()),
+            false => service.access_denied(self.address, request.uri().path()),
         };
         if head_only {
-            reply.content = Content::Empty;
+            reply.content = ResponseContent::Empty;
         }
         if is_connect && !reply.status.is_success() {
             // Close the connection so that data meant for the tunnel is not parsed as further requests.
@@ -303,13 +308,17 @@ impl Client {
 fn take_user(uri: &Uri) -> Option<(Uri, HeaderValue)> {
     let (user, host) = uri.authority()?.as_str().rsplit_once('@')?;
     let colon = if user.contains(':') { "" } else { ":" };
-    let credentials = BASE64.encode(pages::decoded(user) + colon);
+    let credentials = BASE64.encode(pages::percent_decode(user) + colon);
     let mut parts = uri.clone().into_parts();
     parts.authority = Some(host.parse().ok()?);
     Some((Uri::from_parts(parts).ok()?, HeaderValue::try_from(format!("Basic {credentials}")).ok()?))
 }
 
-pub(super) fn respond(reply: ProxyResponse, mut meter: Meter, names_keep_alive: bool) -> Response<ResponseBody> {
+pub(super) fn into_http_response(
+    reply: ProxyResponse,
+    mut meter: ResponseMeter,
+    names_keep_alive: bool,
+) -> Response<ResponseBody> {
     meter.record_response(&reply);
     let mut response = Response::new(ResponseBody::new(reply.content, meter));
     if reply.outcome == Outcome::Tunnel {
@@ -337,7 +346,7 @@ pub(super) fn needs_keep_alive_header<'a>(header: impl Fn(HeaderName) -> Option<
     header(USER_AGENT).and_then(client_of).is_some_and(|client| client.needs_keep_alive) && header(CONNECTION).is_none()
 }
 
-async fn stopped(stop: &mut watch::Receiver<bool>) {
+async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     // An error means that the daemon has dropped the sender, which also counts as a stop.
     let _ = stop.wait_for(|stop| *stop).await;
 }

@@ -61,13 +61,13 @@ impl ConnectionLimiter {
     }
 
     /// Returns the message for a rejected client.
-    pub(super) fn reason(&self) -> String {
+    pub(super) fn rejection_reason(&self) -> String {
         format!("all {} client connections of this node are in use", self.slots_max)
     }
 
     /// Sends a 503 response and closes the connection.
     pub(super) async fn reject(&self, mut stream: TcpStream) {
-        let text = format!("Service Unavailable\n\n{}. Try again, or use another node.\n", self.reason());
+        let text = format!("Service Unavailable\n\n{}. Try again, or use another node.\n", self.rejection_reason());
         let head =
             "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 10\r\nConnection: close\r\nContent-Type: text/plain\r\n";
         let response = format!("{head}Content-Length: {}\r\n\r\n{text}", text.len());

@@ -13,11 +13,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 const LISTENERS_MAX: usize = 64;
 
 /// Interval of keep-alive comments, which stop proxies and browsers from closing a silent stream.
-const HEARTBEAT: Duration = Duration::from_secs(15);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Broadcasts events to the listeners of a node.
 #[derive(Debug)]
-pub struct Events {
+pub struct EventBroadcaster {
     slots: Arc<Semaphore>,
     latest: watch::Sender<Update>,
 }
@@ -26,7 +26,7 @@ pub struct Events {
 enum Update {
     None,
     Event(Bytes),
-    Over,
+    Closed,
 }
 
 /// The state of one event stream.
@@ -36,59 +36,59 @@ struct Listener {
     _slot: OwnedSemaphorePermit,
 }
 
-impl Default for Events {
+impl Default for EventBroadcaster {
     fn default() -> Self {
         Self { slots: Arc::new(Semaphore::new(LISTENERS_MAX)), latest: watch::Sender::new(Update::None) }
     }
 }
 
-impl Events {
+impl EventBroadcaster {
     /// Sends an event to all listeners. `json` is not called if there are none.
     pub fn broadcast(&self, json: impl FnOnce() -> String) {
-        if self.listeners() > 0 {
-            self.latest.send_replace(Update::Event(event(&json())));
+        if self.listener_count() > 0 {
+            self.latest.send_replace(Update::Event(format_event(&json())));
         }
     }
 
     /// Ends all event streams and rejects new listeners.
     pub fn close(&self) {
-        self.latest.send_replace(Update::Over);
+        self.latest.send_replace(Update::Closed);
     }
 
     /// Returns the number of listeners.
-    pub fn listeners(&self) -> usize {
+    pub fn listener_count(&self) -> usize {
         self.latest.receiver_count()
     }
 
     /// Returns an event stream that starts with `json`. Returns `None` at the listener limit or after `close`.
-    pub(super) fn listen(&self, json: impl FnOnce() -> String) -> Option<BoxStream<'static, Bytes>> {
+    pub(super) fn subscribe(&self, json: impl FnOnce() -> String) -> Option<BoxStream<'static, Bytes>> {
         let seat = self.slots.clone().try_acquire_owned().ok()?;
         let updates = self.latest.subscribe();
-        if matches!(*updates.borrow(), Update::Over) {
+        if matches!(*updates.borrow(), Update::Closed) {
             return None;
         }
-        let listener = Listener { first: Some(event(&json())), updates, _slot: seat };
-        Some(stream::unfold(listener, next).boxed())
+        let listener = Listener { first: Some(format_event(&json())), updates, _slot: seat };
+        Some(stream::unfold(listener, next_event).boxed())
     }
 }
 
-async fn next(mut listener: Listener) -> Option<(Bytes, Listener)> {
+async fn next_event(mut listener: Listener) -> Option<(Bytes, Listener)> {
     if let Some(first) = listener.first.take() {
         return Some((first, listener));
     }
-    let text = match tokio::time::timeout(HEARTBEAT, listener.updates.changed()).await {
+    let text = match tokio::time::timeout(HEARTBEAT_INTERVAL, listener.updates.changed()).await {
         Err(_) => Bytes::from_static(b":\n\n"),
         Ok(Err(_)) => return None,
         Ok(Ok(())) => match &*listener.updates.borrow_and_update() {
             Update::Event(event) => event.clone(),
-            Update::None | Update::Over => return None,
+            Update::None | Update::Closed => return None,
         },
     };
     Some((text, listener))
 }
 
 /// Formats an event. Compact JSON contains no line breaks, so a single `data` line is enough.
-fn event(json: &str) -> Bytes {
+fn format_event(json: &str) -> Bytes {
     format!("data: {json}\n\n").into()
 }
 
@@ -98,28 +98,28 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn listener_receives_state_latest_event_heartbeat_and_end() {
-        let events = Events::default();
+        let events = EventBroadcaster::default();
         events.broadcast(|| unreachable!("nobody listens"));
-        let mut listener = events.listen(|| "1".into()).unwrap();
+        let mut listener = events.subscribe(|| "1".into()).unwrap();
         assert_eq!(listener.next().await.unwrap(), "data: 1\n\n");
         events.broadcast(|| "2".into());
         events.broadcast(|| "3".into());
         assert_eq!(listener.next().await.unwrap(), "data: 3\n\n", "the second is old news");
         let asked = tokio::time::Instant::now();
         assert_eq!(listener.next().await.unwrap(), ":\n\n");
-        assert_eq!(asked.elapsed(), HEARTBEAT);
+        assert_eq!(asked.elapsed(), HEARTBEAT_INTERVAL);
         events.close();
         assert_eq!(listener.next().await, None);
-        assert!(events.listen(|| "4".into()).is_none());
+        assert!(events.subscribe(|| "4".into()).is_none());
     }
 
     #[tokio::test]
     async fn listener_limit_is_enforced_until_one_leaves() {
-        let events = Events::default();
-        let mut listeners: Vec<_> = (0..LISTENERS_MAX).map(|_| events.listen(|| "1".into()).unwrap()).collect();
-        assert!(events.listen(|| "1".into()).is_none());
+        let events = EventBroadcaster::default();
+        let mut listeners: Vec<_> = (0..LISTENERS_MAX).map(|_| events.subscribe(|| "1".into()).unwrap()).collect();
+        assert!(events.subscribe(|| "1".into()).is_none());
         listeners.pop();
-        assert_eq!(events.listeners(), LISTENERS_MAX - 1);
-        assert!(events.listen(|| "1".into()).is_some());
+        assert_eq!(events.listener_count(), LISTENERS_MAX - 1);
+        assert!(events.subscribe(|| "1".into()).is_some());
     }
 }

@@ -23,7 +23,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::client::{Client, needs_keep_alive_header};
 use super::connection_limit::{ConnectionLimiter, HEAD_TIMEOUT_WHEN_FULL};
-use super::meter::Meter;
+use super::meter::ResponseMeter;
 use crate::os::clock::{HttpDate, Timestamp};
 use crate::os::sendfile::SendfileStream;
 use crate::proxy::{FastPathHit, RequestLineRef};
@@ -52,7 +52,7 @@ pub(super) struct FastPath<'a> {
 
 /// The reason why the fast path ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum FastPathExit {
     /// The connection has closed, failed or timed out.
     Closed,
     /// hyper handles all further requests.
@@ -63,7 +63,7 @@ pub(super) enum End {
 struct PendingResponse {
     head: Bytes,
     body: Bytes,
-    meter: Meter,
+    meter: ResponseMeter,
     /// Keeps the object from being evicted.
     _blob: Arc<Blob>,
 }
@@ -98,28 +98,28 @@ impl<'a> FastPath<'a> {
     }
 
     /// Hands the connection to hyper, together with the unhandled input.
-    pub(super) fn pass_to_hyper(&mut self) -> End {
+    pub(super) fn pass_to_hyper(&mut self) -> FastPathExit {
         self.stream.unread(std::mem::take(&mut self.unread));
-        End::PassedToHyper
+        FastPathExit::PassedToHyper
     }
 
-    /// Serves requests. Returns `ReadyBytes` when the fast path ends.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<End> {
-        let end = self.serve(cx);
+    /// Serves requests. Returns `Ready` when the fast path ends.
+    pub(super) fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<FastPathExit> {
+        let end = self.poll_requests(cx);
         if end.is_pending() && self.sending.is_none() {
             let clock = &self.client.service.clock;
-            return self.timeout.poll(cx, || clock.now()).map(|()| End::Closed);
+            return self.timeout.poll_expired(cx, || clock.now()).map(|()| FastPathExit::Closed);
         }
         end
     }
 
-    fn serve(&mut self, cx: &mut Context<'_>) -> Poll<End> {
+    fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<FastPathExit> {
         if let Some(sending) = &mut self.sending {
-            let sent = ready!(sending.poll(cx, self.stream));
+            let sent = ready!(sending.poll_send(cx, self.stream));
             self.timeout.idle_since = self.client.service.clock.now();
             self.sending = None;
             if sent.is_err() {
-                return Poll::Ready(End::Closed);
+                return Poll::Ready(FastPathExit::Closed);
             }
         }
         let mut space = [MaybeUninit::uninit(); INPUT_MAX];
@@ -129,7 +129,7 @@ impl<'a> FastPath<'a> {
         let mut answered = 0;
         loop {
             let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
-            match PlainRequest::read(&input.filled()[answered..], &mut headers) {
+            match PlainRequest::parse(&input.filled()[answered..], &mut headers) {
                 Some(Status::Complete((plain, len))) => match self.respond(cx, &plain) {
                     RequestOutcome::Sent => answered += len,
                     RequestOutcome::Pending => {
@@ -137,7 +137,7 @@ impl<'a> FastPath<'a> {
                         return Poll::Pending;
                     }
                     RequestOutcome::NeedsHyper => break,
-                    RequestOutcome::Failed => return Poll::Ready(End::Closed),
+                    RequestOutcome::Failed => return Poll::Ready(FastPathExit::Closed),
                 },
                 Some(Status::Partial) => {
                     let len = input.filled().len();
@@ -149,7 +149,7 @@ impl<'a> FastPath<'a> {
                     let before = input.filled().len();
                     match Pin::new(&mut *self.stream).poll_read(cx, &mut input) {
                         Poll::Ready(Ok(())) if input.filled().len() > before => {}
-                        Poll::Ready(_) => return Poll::Ready(End::Closed),
+                        Poll::Ready(_) => return Poll::Ready(FastPathExit::Closed),
                         Poll::Pending => {
                             self.unread.extend_from_slice(input.filled());
                             return Poll::Pending;
@@ -168,17 +168,18 @@ impl<'a> FastPath<'a> {
         let now = service.clock.now();
         let Some(found) = service.proxy.fast_path_hit(plain.line, now) else { return RequestOutcome::NeedsHyper };
         let (blob, len) = (&found.hot.blob, found.hot.entry.size);
-        let Some(ready) = Some(0..len).filter(|_| len <= OBJECT_MAX).and_then(|all| blob.ready_in(&all, now)) else {
+        let Some(ready) = Some(0..len).filter(|_| len <= OBJECT_MAX).and_then(|all| blob.ready_bytes_in(&all, now))
+        else {
             return RequestOutcome::NeedsHyper;
         };
-        service.proxy.takes(&found, now);
+        service.proxy.try_record_hit(&found, now);
         self.client.mark_active();
         self.timeout.idle_since = now;
-        let mut meter = Meter::start(self.client, now, &Method::GET, |name| plain.header(&name));
+        let mut meter = ResponseMeter::start(self.client, now, &Method::GET, |name| plain.header(&name));
         meter.record_fast_path(&found);
-        meter.sent(len);
+        meter.add_sent_bytes(len);
 
-        let always = found.fast_path_entry.text(|headers| fixed_head(headers, len));
+        let always = found.fast_path_entry.serialised_head(|headers| fixed_head(headers, len));
         let mut now_only = [0; 160];
         let now_only = self.variable_head(&mut now_only, &found, plain, now);
         let head = [IoSlice::new(always), IoSlice::new(now_only)];
@@ -196,7 +197,7 @@ impl<'a> FastPath<'a> {
         };
         let head_len = always.len() + now_only.len();
         if sent == head_len + len as usize {
-            meter.complete();
+            meter.mark_complete();
             return RequestOutcome::Sent;
         }
         let mut head = Bytes::from([always, now_only].concat());
@@ -210,7 +211,7 @@ impl<'a> FastPath<'a> {
         head.advance(sent.min(head_len));
         body.advance(sent.saturating_sub(head_len));
         let mut sending = PendingResponse { head, body, meter, _blob: blob.clone() };
-        match sending.poll(cx, self.stream) {
+        match sending.poll_send(cx, self.stream) {
             Poll::Ready(Ok(())) => RequestOutcome::Sent,
             Poll::Ready(Err(_)) => RequestOutcome::Failed,
             Poll::Pending => {
@@ -242,7 +243,7 @@ impl<'a> FastPath<'a> {
 }
 
 impl PendingResponse {
-    fn poll(&mut self, cx: &mut Context<'_>, stream: &mut SendfileStream) -> Poll<io::Result<()>> {
+    fn poll_send(&mut self, cx: &mut Context<'_>, stream: &mut SendfileStream) -> Poll<io::Result<()>> {
         while self.head.has_remaining() || self.body.has_remaining() {
             let rest = [IoSlice::new(&self.head), IoSlice::new(&self.body)];
             let sent = ready!(Pin::new(&mut *stream).poll_write_vectored(cx, &rest))?;
@@ -253,13 +254,13 @@ impl PendingResponse {
             self.head.advance(of_head);
             self.body.advance(sent - of_head);
         }
-        self.meter.complete();
+        self.meter.mark_complete();
         Pin::new(stream).poll_flush(cx)
     }
 }
 
 impl IdleTimer {
-    fn poll(&mut self, cx: &mut Context<'_>, now: impl Fn() -> Timestamp) -> Poll<()> {
+    fn poll_expired(&mut self, cx: &mut Context<'_>, now: impl Fn() -> Timestamp) -> Poll<()> {
         while !self.is_armed || self.timer.is_elapsed() {
             let waited = now().since(self.idle_since);
             let Some(rest) = self.limiter.idle_timeout().checked_sub(waited).filter(|rest| !rest.is_zero()) else {
@@ -284,25 +285,26 @@ struct PlainRequest<'h, 'b> {
 impl<'h, 'b> PlainRequest<'h, 'b> {
     /// Parses a request and returns it with its length. Returns `None` for a complex or invalid request, which hyper
     /// must handle.
-    fn read(input: &'b [u8], space: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
+    fn parse(input: &'b [u8], space: &'h mut [MaybeUninit<Header<'b>>]) -> Option<Status<(Self, usize)>> {
         let mut request = httparse::Request::new(&mut []);
         let len = match request.parse_with_uninit_headers(input, space).ok()? {
             Status::Complete(len) => len,
             Status::Partial => return Some(Status::Partial),
         };
         let (method, target, headers) = (request.method?, request.path?, &*request.headers);
-        let line = RequestLineRef::read(method, target, headers.iter().map(|header| (header.name, header.value)))?;
-        let needs_keep_alive_field = needs_keep_alive_header(|name| find(headers, name.as_str()));
+        let line =
+            RequestLineRef::from_parts(method, target, headers.iter().map(|header| (header.name, header.value)))?;
+        let needs_keep_alive_field = needs_keep_alive_header(|name| find_header(headers, name.as_str()));
         let plain = Self { line, headers, needs_keep_alive_header: needs_keep_alive_field };
         (request.version == Some(1)).then_some(Status::Complete((plain, len)))
     }
 
     fn header(&self, name: &HeaderName) -> Option<HeaderValue> {
-        HeaderValue::from_bytes(find(self.headers, name.as_str())?).ok()
+        HeaderValue::from_bytes(find_header(self.headers, name.as_str())?).ok()
     }
 }
 
-fn find<'b>(headers: &[Header<'b>], name: &str) -> Option<&'b [u8]> {
+fn find_header<'b>(headers: &[Header<'b>], name: &str) -> Option<&'b [u8]> {
     headers.iter().find(|header| header.name.eq_ignore_ascii_case(name)).map(|header| header.value)
 }
 

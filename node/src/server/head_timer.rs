@@ -33,7 +33,7 @@ impl Timer for HeadTimer {
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn rt::Sleep>> {
-        Box::pin(Wait { deadline, timeout: self.clone() })
+        Box::pin(HeadTimerSleep { deadline, timeout: self.clone() })
     }
 
     fn now(&self) -> Instant {
@@ -41,14 +41,14 @@ impl Timer for HeadTimer {
     }
 }
 
-struct Wait {
+struct HeadTimerSleep {
     deadline: Instant,
     timeout: HeadTimer,
 }
 
-impl rt::Sleep for Wait {}
+impl rt::Sleep for HeadTimerSleep {}
 
-impl Future for Wait {
+impl Future for HeadTimerSleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {

@@ -10,10 +10,10 @@ use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::proxy::{FastPathEntry, FastPathHit, ProxyResponse};
-use crate::telemetry::{Origin, Outcome, Record, Subject};
+use crate::telemetry::{AccessRecord, ByteSource, Outcome, Subject};
 
 /// Tracks one request, and records it when dropped.
-pub(super) struct Meter {
+pub(super) struct ResponseMeter {
     client: Arc<Client>,
     started: Timestamp,
     method: Method,
@@ -46,7 +46,7 @@ struct AccessLogDetails {
     from: Option<String>,
 }
 
-impl Meter {
+impl ResponseMeter {
     /// Starts tracking a request. `header` looks up a request header.
     pub(super) fn start(
         client: &Arc<Client>,
@@ -87,8 +87,8 @@ impl Meter {
         (self.is_suspended, self.started) = (false, started);
     }
 
-    pub(super) fn set_target(&mut self, what: RequestTarget, subject: Subject) {
-        self.target = what;
+    pub(super) fn set_target(&mut self, target: RequestTarget, subject: Subject) {
+        self.target = target;
         self.subject = subject;
     }
 
@@ -112,15 +112,15 @@ impl Meter {
         }
     }
 
-    pub(super) fn sent(&mut self, bytes: u64) {
+    pub(super) fn add_sent_bytes(&mut self, bytes: u64) {
         self.bytes += bytes;
         let origin = match self.outcome {
-            Outcome::MemoryHit => Some(Origin::Memory),
-            Outcome::Hit | Outcome::RefreshUnmodified | Outcome::Stale => Some(Origin::Disk),
-            Outcome::Pass => Some(Origin::Upstream),
+            Outcome::MemoryHit => Some(ByteSource::Memory),
+            Outcome::Hit | Outcome::RefreshUnmodified | Outcome::Stale => Some(ByteSource::Disk),
+            Outcome::Pass => Some(ByteSource::Upstream),
             _ => None,
         };
-        self.client.service.telemetry.sent(self.subject, origin, bytes);
+        self.client.service.telemetry.count_sent(self.subject, origin, bytes);
     }
 
     /// Returns the subject of the request, as far as it is known.
@@ -139,16 +139,16 @@ impl Meter {
     }
 
     /// Returns the number of body bytes sent so far.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn sent_bytes(&self) -> u64 {
         self.bytes
     }
 
     /// Records that the response was sent completely.
-    pub(super) fn complete(&mut self) {
+    pub(super) fn mark_complete(&mut self) {
         self.ended = true;
     }
 
-    pub(super) fn failed(&mut self, fault: &Fault) {
+    pub(super) fn record_failure(&mut self, fault: &Fault) {
         tracing::debug!(what = self.target.as_str(), %fault, "a response was interrupted");
         let service = &self.client.service;
         service.telemetry.record_failure(service.clock.now(), self.target.as_str(), fault);
@@ -157,7 +157,7 @@ impl Meter {
     }
 }
 
-impl Drop for Meter {
+impl Drop for ResponseMeter {
     fn drop(&mut self) {
         if self.is_suspended {
             return;
@@ -165,11 +165,17 @@ impl Drop for Meter {
         let service = &self.client.service;
         service.telemetry.count_request(self.outcome, self.subject, !self.ended, self.fault);
         if !matches!(self.outcome, Outcome::Own | Outcome::Denied) {
-            service.telemetry.served(self.started, self.client.address, self.target.server(), self.outcome, self.bytes);
+            service.telemetry.record_served(
+                self.started,
+                self.client.address,
+                self.target.server(),
+                self.outcome,
+                self.bytes,
+            );
         }
         let (Some(line), Some(log)) = (&self.line, service.telemetry.access_log()) else { return };
-        log.write(&Record {
-            finished: service.clock.wall(),
+        log.write(&AccessRecord {
+            finished: service.clock.wall_time(),
             elapsed: service.clock.now().since(self.started),
             client: self.client.address,
             method: self.method.as_str(),
@@ -179,16 +185,16 @@ impl Drop for Meter {
             outcome: self.outcome,
             subject: self.subject,
             from: line.from.as_deref(),
-            content_type: text(line.content_type.as_ref()),
-            user_agent: text(line.user_agent.as_ref()),
-            referer: text(line.referer.as_ref()),
+            content_type: header_text(line.content_type.as_ref()),
+            user_agent: header_text(line.user_agent.as_ref()),
+            referer: header_text(line.referer.as_ref()),
             aborted: !self.ended,
             fault: self.fault,
         });
     }
 }
 
-fn text(header: Option<&HeaderValue>) -> Option<&str> {
+fn header_text(header: Option<&HeaderValue>) -> Option<&str> {
     header?.to_str().ok()
 }
 

@@ -13,7 +13,7 @@ use http::{HeaderValue, Method, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::binary;
-use super::events::Events;
+use super::events::EventBroadcaster;
 use super::lists::SiteNodes;
 use super::page::{self, View};
 use crate::cluster::site_keys::SiteKeys;
@@ -21,8 +21,8 @@ use crate::content::Url;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::repository::Repository;
-use crate::repository::metalink::Version;
-use crate::telemetry::history::{Series, Span, TrafficTotals};
+use crate::repository::metalink::RepomdVersion;
+use crate::telemetry::history::{Series, TimeSpan, TrafficTotals};
 use crate::telemetry::status::{
     DrainProgress, Explanation, Health, ImportProgress, Lookup, Prefetch, PurgeSummary, Status, VerifyProgress,
 };
@@ -37,13 +37,13 @@ pub trait Operations: Send + Sync {
     /// Refreshes the status of the other nodes. Takes at most a fraction of a second.
     fn refresh_site_reports(&self) -> BoxFuture<'_, ()>;
     /// Returns the site's traffic rates over a time span that ends now.
-    fn series(&self, span: Span) -> BoxFuture<'_, Series>;
+    fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series>;
     /// Returns the most recent traffic rates in the one-hour series.
-    fn recent(&self) -> Series;
+    fn recent_series(&self) -> Series;
     /// Returns the site's traffic per hour, newest first.
-    fn hours(&self) -> Vec<(Timestamp, TrafficTotals)>;
+    fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)>;
     /// Returns the event broadcaster for the web UI.
-    fn events(&self) -> &Events;
+    fn events(&self) -> &EventBroadcaster;
     /// Returns the client addresses of the nodes that are up, least loaded first. `None` stands for this node. `client`
     /// identifies the client and varies the order of similarly loaded nodes.
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>>;
@@ -58,18 +58,18 @@ pub trait Operations: Send + Sync {
         self.site_keys().current.public_key()
     }
     /// Returns whether this node can reach the URL's host.
-    fn reaches<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool>;
+    fn is_reachable<'a>(&'a self, url: &'a Url) -> BoxFuture<'a, bool>;
     /// Returns the repository for the mirror list at this URL, loading its mirrors if possible.
     fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>>;
     /// Refreshes a repository's mirror list, waiting only briefly.
     fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()>;
     /// Returns the version of a file that clients currently receive, if it can be determined quickly.
-    fn version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<Version>>;
+    fn metalink_version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>>;
     /// Reports a client's request for top-level metadata to the mirror list server, as dnf's own list request would.
     fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>);
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>>;
     /// Finds the files that match a package name, file name or URL, and reports how they were served.
-    fn why(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>>;
+    fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>>;
     /// Returns the Squid store ID for each URL, or `None` if it is the URL itself.
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
     /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
@@ -77,7 +77,7 @@ pub trait Operations: Send + Sync {
     /// Starts verifying all cached objects, unless that is already running. Returns the progress.
     fn begin_verify(&self) -> VerifyProgress;
     /// Returns the progress of the verification, or `None` if none was started.
-    fn verify(&self) -> Option<VerifyProgress>;
+    fn verify_progress(&self) -> Option<VerifyProgress>;
     /// Triggers the prefetcher. Returns the round count at which the triggered work will be complete.
     fn trigger_prefetch(&self) -> u64;
     /// Returns the packages that the prefetcher has selected, most important first.
@@ -85,12 +85,12 @@ pub trait Operations: Send + Sync {
     /// Starts importing packages from a local directory, unless an import is already running. Returns the progress.
     fn begin_import(&self, dir: String) -> ImportProgress;
     /// Returns the progress of the import, or `None` if none was started.
-    fn import(&self) -> Option<ImportProgress>;
+    fn import_progress(&self) -> Option<ImportProgress>;
     /// Starts handing over the objects that only this node holds, unless a drain is already running. Returns the
     /// progress.
     fn begin_drain(&self) -> DrainProgress;
     /// Returns the progress of the drain, or `None` if the node is not draining.
-    fn drain(&self) -> Option<DrainProgress>;
+    fn drain_progress(&self) -> Option<DrainProgress>;
     /// Cancels a drain that is in progress.
     fn cancel_drain(&self);
 }
@@ -118,80 +118,87 @@ pub async fn respond(
         operations.refresh_site_reports().await;
     }
     match path {
-        "/" | "/-" | "/-/" if reads => html(with_view(operations, page::overview)),
+        "/" | "/-" | "/-/" if reads => html_response(with_view(operations, page::overview_page)),
         "/-/clients" if reads => {
             let status = operations.status();
             let address = match reader {
                 Audience::Operator => &status.node.address,
                 Audience::Client(address) => address,
             };
-            html(page::clients(&status, address))
+            html_response(page::clients_page(&status, address))
         }
         "/-/why" if reads => {
-            let name = query.strip_prefix("name=").map(|name| decoded(&name.replace('+', " "))).unwrap_or_default();
+            let name =
+                query.strip_prefix("name=").map(|name| percent_decode(&name.replace('+', " "))).unwrap_or_default();
             let why = match name.trim() {
                 "" => Ok(Explanation::default()),
-                name => operations.why(name.into()).await.map(Explanation::without_clients),
+                name => operations.explanation_for(name.into()).await.map(Explanation::without_clients),
             };
-            html(page::why(&operations.status(), &name, &why, operations.now()))
+            html_response(page::explanation_page(&operations.status(), &name, &why, operations.now()))
         }
-        "/-/api/history" if reads => match query.strip_prefix("span=").and_then(Span::from_name) {
-            Some(span) => json(&operations.series(span).await),
-            None => text(StatusCode::BAD_REQUEST, "text/plain", "Invalid span. Use span=hour, days or month.\n"),
+        "/-/api/history" if reads => match query.strip_prefix("span=").and_then(TimeSpan::from_name) {
+            Some(span) => json_response(&operations.series(span).await),
+            None => {
+                text_response(StatusCode::BAD_REQUEST, "text/plain", "Invalid span. Use span=hour, days or month.\n")
+            }
         },
-        "/-/api/status" if reads => json(&operations.status()),
-        "/-/api/health" if reads => json(&operations.health()),
-        "/-/metrics" if reads => text(StatusCode::OK, "text/plain; version=0.0.4", operations.metrics()),
-        "/-/health" if reads => health(&operations.health()),
+        "/-/api/status" if reads => json_response(&operations.status()),
+        "/-/api/health" if reads => json_response(&operations.health()),
+        "/-/metrics" if reads => text_response(StatusCode::OK, "text/plain; version=0.0.4", operations.metrics()),
+        "/-/health" if reads => health_response(&operations.health()),
         "/-/api/program" if reads && trusted => json_result(binary::describe().await),
-        "/-/api/lookup" if reads && trusted => json_result(operations.lookup(decoded(query)).await),
-        "/-/api/why" if reads && trusted => json_result(operations.why(decoded(query)).await),
-        "/-/api/store-ids" if reads => json(&operations.store_ids(query.split('&').map(decoded).collect())),
+        "/-/api/lookup" if reads && trusted => json_result(operations.lookup(percent_decode(query)).await),
+        "/-/api/why" if reads && trusted => json_result(operations.explanation_for(percent_decode(query)).await),
+        "/-/api/store-ids" if reads => {
+            json_response(&operations.store_ids(query.split('&').map(percent_decode).collect()))
+        }
         "/-/api/purge" if method == Method::POST && trusted => {
             let (url, prefix) = query.strip_prefix("prefix=").map_or((query, false), |rest| (rest, true));
-            json_result(operations.purge(decoded(url), prefix).await)
+            json_result(operations.purge(percent_decode(url), prefix).await)
         }
-        "/-/api/verify" if method == Method::POST && trusted => json(&operations.begin_verify()),
-        "/-/api/verify" if reads && trusted => match operations.verify() {
-            Some(verify) => json(&verify),
-            None => text(StatusCode::NOT_FOUND, "text/plain", "No verification has been started.\n"),
+        "/-/api/verify" if method == Method::POST && trusted => json_response(&operations.begin_verify()),
+        "/-/api/verify" if reads && trusted => match operations.verify_progress() {
+            Some(verify) => json_response(&verify),
+            None => text_response(StatusCode::NOT_FOUND, "text/plain", "No verification has been started.\n"),
         },
-        "/-/api/prefetch" if method == Method::POST && trusted => json(&operations.trigger_prefetch()),
-        "/-/api/prefetch" if reads && trusted => json(&operations.prefetches()),
-        "/-/api/import" if method == Method::POST && trusted => json(&operations.begin_import(decoded(query))),
-        "/-/api/import" if reads && trusted => match operations.import() {
-            Some(import) => json(&import),
-            None => text(StatusCode::NOT_FOUND, "text/plain", "No import has been started.\n"),
+        "/-/api/prefetch" if method == Method::POST && trusted => json_response(&operations.trigger_prefetch()),
+        "/-/api/prefetch" if reads && trusted => json_response(&operations.prefetches()),
+        "/-/api/import" if method == Method::POST && trusted => {
+            json_response(&operations.begin_import(percent_decode(query)))
+        }
+        "/-/api/import" if reads && trusted => match operations.import_progress() {
+            Some(import) => json_response(&import),
+            None => text_response(StatusCode::NOT_FOUND, "text/plain", "No import has been started.\n"),
         },
-        "/-/api/drain" if method == Method::POST && trusted => json(&operations.begin_drain()),
-        "/-/api/drain" if method == Method::DELETE && trusted => json(&operations.cancel_drain()),
-        "/-/api/drain" if reads && trusted => match operations.drain() {
-            Some(drain) => json(&drain),
-            None => text(StatusCode::NOT_FOUND, "text/plain", "The node is not being drained.\n"),
+        "/-/api/drain" if method == Method::POST && trusted => json_response(&operations.begin_drain()),
+        "/-/api/drain" if method == Method::DELETE && trusted => json_response(&operations.cancel_drain()),
+        "/-/api/drain" if reads && trusted => match operations.drain_progress() {
+            Some(drain) => json_response(&drain),
+            None => text_response(StatusCode::NOT_FOUND, "text/plain", "The node is not being drained.\n"),
         },
         "/" | "/-" | "/-/" | "/-/clients" | "/-/why" | "/-/api/status" | "/-/api/store-ids" | "/-/api/history"
         | "/-/api/health" | "/-/metrics" | "/-/health" => {
             method_not_allowed("GET, HEAD", "This page supports only GET and HEAD.\n")
         }
-        _ => text(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n"),
+        _ => text_response(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n"),
     }
 }
 
 /// The path of the event stream.
-pub(super) const EVENTS: &str = "/-/api/events";
+pub(super) const EVENTS_PATH: &str = "/-/api/events";
 
 /// Returns the response and the event stream for the web UI. There is no stream if the request is rejected.
-pub(super) fn listen(
+pub(super) fn subscribe_to_events(
     operations: &dyn Operations,
     method: &Method,
 ) -> (Response<Bytes>, Option<BoxStream<'static, Bytes>>) {
     if method != Method::GET {
         return (method_not_allowed("GET", "The event stream supports only GET.\n"), None);
     }
-    match operations.events().listen(|| snapshot(operations)) {
-        Some(events) => (text(StatusCode::OK, "text/event-stream", ""), Some(events)),
+    match operations.events().subscribe(|| snapshot(operations)) {
+        Some(events) => (text_response(StatusCode::OK, "text/event-stream", ""), Some(events)),
         None => (
-            text(
+            text_response(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "text/plain",
                 "Too many clients are connected to the event stream. Try again later.\n",
@@ -203,53 +210,55 @@ pub(super) fn listen(
 
 /// Returns the node's current state for the web UI, as JSON.
 pub fn snapshot(operations: &dyn Operations) -> String {
-    with_view(operations, |view| page::event(view, &operations.recent()))
+    with_view(operations, |view| page::update_event(view, &operations.recent_series()))
 }
 
 fn with_view(operations: &dyn Operations, show: impl FnOnce(&View<'_>) -> String) -> String {
-    let (status, health, hours) = (operations.status(), operations.health(), operations.hours());
+    let (status, health, hours) = (operations.status(), operations.health(), operations.hourly_traffic());
     show(&View { status: &status, health: &health, hours: &hours, now: operations.now() })
 }
 
 /// The percent-encoding set for control request queries. It leaves only letters, digits and `-._/:` unescaped.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'/').remove(b':');
+const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'/').remove(b':');
 
 /// Percent-encodes text for the query of a control request.
-pub fn encoded(text: &str) -> String {
-    utf8_percent_encode(text, PLAIN).to_string()
+pub fn percent_encode(text: &str) -> String {
+    utf8_percent_encode(text, QUERY_ENCODE_SET).to_string()
 }
 
-pub(super) fn decoded(text: &str) -> String {
+pub(super) fn percent_decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
-fn html(body: String) -> Response<Bytes> {
-    text(StatusCode::OK, "text/html; charset=utf-8", body)
+fn html_response(body: String) -> Response<Bytes> {
+    text_response(StatusCode::OK, "text/html; charset=utf-8", body)
 }
 
-fn health(health: &Health) -> Response<Bytes> {
+fn health_response(health: &Health) -> Response<Bytes> {
     match health.degraded.as_slice() {
-        [] => text(StatusCode::OK, "text/plain", "ok\n"),
-        reasons => text(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("degraded\n{}\n", reasons.join("\n"))),
+        [] => text_response(StatusCode::OK, "text/plain", "ok\n"),
+        reasons => {
+            text_response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", format!("degraded\n{}\n", reasons.join("\n")))
+        }
     }
 }
 
 fn json_result<T: serde::Serialize>(result: Result<T, Fault>) -> Response<Bytes> {
     match result {
-        Ok(value) => json(&value),
-        Err(fault) => text(fault.http_status(), "text/plain", format!("{fault}\n")),
+        Ok(value) => json_response(&value),
+        Err(fault) => text_response(fault.http_status(), "text/plain", format!("{fault}\n")),
     }
 }
 
-fn json<T: serde::Serialize>(value: &T) -> Response<Bytes> {
+fn json_response<T: serde::Serialize>(value: &T) -> Response<Bytes> {
     match serde_json::to_string(value) {
-        Ok(body) => text(StatusCode::OK, "application/json", body),
-        Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),
+        Ok(body) => text_response(StatusCode::OK, "application/json", body),
+        Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),
     }
 }
 
 /// Builds a response with security headers. A page can load resources only from this node and cannot be framed.
-pub(super) fn text(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
+pub(super) fn text_response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Bytes> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -265,7 +274,7 @@ pub(super) fn text(status: StatusCode, kind: &'static str, body: impl Into<Bytes
 
 /// Builds a 405 response that lists the allowed methods.
 pub(super) fn method_not_allowed(methods: &'static str, body: &'static str) -> Response<Bytes> {
-    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "text/plain", body);
+    let mut response = text_response(StatusCode::METHOD_NOT_ALLOWED, "text/plain", body);
     response.headers_mut().insert(ALLOW, HeaderValue::from_static(methods));
     response
 }
@@ -281,9 +290,9 @@ pub(super) mod tests {
     #[test]
     fn encoded_query_round_trips() {
         for text in ["http://example.org/a?b=c&d#e", "é %41", ""] {
-            let there = encoded(text);
+            let there = percent_encode(text);
             assert!(there.is_ascii() && !there.contains(['?', '&', '#', ' ']), "{there}");
-            assert_eq!(decoded(&there), text);
+            assert_eq!(percent_decode(&there), text);
         }
     }
 
@@ -293,7 +302,7 @@ pub(super) mod tests {
         health: Health,
         changes: AtomicU64,
         history: History,
-        events: Events,
+        events: EventBroadcaster,
     }
 
     impl Operations for FakeNode {
@@ -312,16 +321,16 @@ pub(super) mod tests {
         fn refresh_site_reports(&self) -> BoxFuture<'_, ()> {
             Box::pin(std::future::ready(()))
         }
-        fn series(&self, span: Span) -> BoxFuture<'_, Series> {
+        fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series> {
             Box::pin(std::future::ready(self.history.series(span, self.now())))
         }
-        fn recent(&self) -> Series {
-            self.history.recent(Span::Hour, self.now())
+        fn recent_series(&self) -> Series {
+            self.history.recent(TimeSpan::Hour, self.now())
         }
-        fn hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
-            self.history.hours(self.now(), 24)
+        fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
+            self.history.hourly_totals(self.now(), 24)
         }
-        fn events(&self) -> &Events {
+        fn events(&self) -> &EventBroadcaster {
             &self.events
         }
         fn nodes(&self, _: u64) -> Vec<Option<SocketAddr>> {
@@ -337,13 +346,13 @@ pub(super) mod tests {
             static KEYS: std::sync::OnceLock<SiteKeys> = std::sync::OnceLock::new();
             KEYS.get_or_init(|| SiteKeys::of(&imirror_protocol::token::Token::from_entropy([1; 20])))
         }
-        fn reaches<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, bool> {
+        fn is_reachable<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, bool> {
             Box::pin(std::future::ready(true))
         }
         fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>> {
             Box::pin(async move { Err(Fault::bad_request(list.to_string())) })
         }
-        fn version<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, Option<Version>> {
+        fn metalink_version<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>> {
             Box::pin(std::future::ready(None))
         }
         fn refresh_mirror_list<'a>(&'a self, _: &'a Arc<Repository>) -> BoxFuture<'a, ()> {
@@ -353,7 +362,7 @@ pub(super) mod tests {
         fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>> {
             Box::pin(async move { Err(Fault::bad_request(url)) })
         }
-        fn why(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
+        fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
             let at = self.now();
             let request = Request {
                 at,
@@ -383,7 +392,7 @@ pub(super) mod tests {
             self.changes.fetch_add(1, Ordering::Relaxed);
             VerifyProgress { objects: 3, ..VerifyProgress::default() }
         }
-        fn verify(&self) -> Option<VerifyProgress> {
+        fn verify_progress(&self) -> Option<VerifyProgress> {
             (self.changes.load(Ordering::Relaxed) > 0)
                 .then(|| VerifyProgress { objects: 4, ..VerifyProgress::default() })
         }
@@ -397,14 +406,14 @@ pub(super) mod tests {
             self.changes.fetch_add(1, Ordering::Relaxed);
             ImportProgress { error: Some(dir), ..ImportProgress::default() }
         }
-        fn import(&self) -> Option<ImportProgress> {
+        fn import_progress(&self) -> Option<ImportProgress> {
             None
         }
         fn begin_drain(&self) -> DrainProgress {
             self.changes.fetch_add(1, Ordering::Relaxed);
             DrainProgress { handed: 5, ..DrainProgress::default() }
         }
-        fn drain(&self) -> Option<DrainProgress> {
+        fn drain_progress(&self) -> Option<DrainProgress> {
             None
         }
         fn cancel_drain(&self) {
@@ -412,7 +421,7 @@ pub(super) mod tests {
         }
     }
 
-    async fn asked(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
+    async fn send_request(node: &FakeNode, method: &str, path: &str, trusted: bool) -> (u16, String) {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let reader = if trusted { Audience::Operator } else { Audience::Client("lab1.example.org:3142") };
         let response = respond(node, &method, path, reader).await;
@@ -435,9 +444,9 @@ pub(super) mod tests {
             ("/-/metrics", "imirror_flights 1"),
             ("/-/health?x", "ok\n"),
         ] {
-            let (status, body) = asked(&node, "GET", path, false).await;
+            let (status, body) = send_request(&node, "GET", path, false).await;
             assert!(status == 200 && body.starts_with(start), "{path}: {status} {body}");
-            assert_eq!(asked(&node, "POST", path, false).await.0, 405, "{path}");
+            assert_eq!(send_request(&node, "POST", path, false).await.0, 405, "{path}");
         }
         for (method, path) in [
             ("POST", "/-/api/purge?x"),
@@ -453,7 +462,7 @@ pub(super) mod tests {
             ("GET", "/-/api/lookup?x"),
             ("GET", "/-/api/why?x"),
         ] {
-            assert_eq!(asked(&node, method, path, false).await.0, 404, "{path}");
+            assert_eq!(send_request(&node, method, path, false).await.0, 404, "{path}");
         }
         assert_eq!(node.changes.load(Ordering::Relaxed), 0);
     }
@@ -461,29 +470,29 @@ pub(super) mod tests {
     #[tokio::test]
     async fn control_socket_allows_changes() {
         let node = FakeNode::default();
-        assert_eq!(asked(&node, "GET", "/-/api/verify", true).await.0, 404, "nobody has begun it");
+        assert_eq!(send_request(&node, "GET", "/-/api/verify", true).await.0, 404, "nobody has begun it");
         let purged = r#"{"forgotten":3,"here":1,"nodes":2,"unanswered":["lab3"]}"#;
-        assert_eq!(asked(&node, "POST", "/-/api/purge?a%3Fb", true).await, (200, purged.into()));
-        assert_eq!(asked(&node, "POST", "/-/api/purge?prefix=ab", true).await, (200, purged.into()));
-        assert!(asked(&node, "POST", "/-/api/verify", true).await.1.contains("\"objects\":3"));
-        assert!(asked(&node, "GET", "/-/api/verify", true).await.1.contains("\"objects\":4"));
-        assert_eq!(asked(&node, "GET", "/-/api/drain", true).await.0, 404, "it is not leaving");
-        assert!(asked(&node, "POST", "/-/api/drain", true).await.1.contains("\"handed\":5"));
-        assert_eq!(asked(&node, "DELETE", "/-/api/drain", true).await, (200, "null".into()));
-        assert_eq!(asked(&node, "POST", "/-/api/prefetch", true).await, (200, "6".into()));
-        assert!(asked(&node, "POST", "/-/api/import?%2Fa%20b", true).await.1.contains("/a b"));
+        assert_eq!(send_request(&node, "POST", "/-/api/purge?a%3Fb", true).await, (200, purged.into()));
+        assert_eq!(send_request(&node, "POST", "/-/api/purge?prefix=ab", true).await, (200, purged.into()));
+        assert!(send_request(&node, "POST", "/-/api/verify", true).await.1.contains("\"objects\":3"));
+        assert!(send_request(&node, "GET", "/-/api/verify", true).await.1.contains("\"objects\":4"));
+        assert_eq!(send_request(&node, "GET", "/-/api/drain", true).await.0, 404, "it is not leaving");
+        assert!(send_request(&node, "POST", "/-/api/drain", true).await.1.contains("\"handed\":5"));
+        assert_eq!(send_request(&node, "DELETE", "/-/api/drain", true).await, (200, "null".into()));
+        assert_eq!(send_request(&node, "POST", "/-/api/prefetch", true).await, (200, "6".into()));
+        assert!(send_request(&node, "POST", "/-/api/import?%2Fa%20b", true).await.1.contains("/a b"));
         assert_eq!(node.changes.load(Ordering::Relaxed), 7);
-        assert_eq!(asked(&node, "GET", "/-/api/purge?x", true).await.0, 404, "reading changes nothing");
-        let ids = asked(&node, "GET", "/-/api/store-ids?%2Ba%26b&c&", false).await;
+        assert_eq!(send_request(&node, "GET", "/-/api/purge?x", true).await.0, 404, "reading changes nothing");
+        let ids = send_request(&node, "GET", "/-/api/store-ids?%2Ba%26b&c&", false).await;
         assert_eq!(ids, (200, "[\"a&b\",null,null]".into()));
-        let (status, body) = asked(&node, "GET", "/-/api/lookup?x%26y", true).await;
+        let (status, body) = send_request(&node, "GET", "/-/api/lookup?x%26y", true).await;
         assert_eq!((status, body.as_str()), (400, "bad request: x&y\n"));
     }
 
     #[tokio::test]
     async fn why_page_explains_file_without_client_addresses() {
         let node = FakeNode::default();
-        let (status, page) = asked(&node, "GET", "/-/why?name=+vlc", false).await;
+        let (status, page) = send_request(&node, "GET", "/-/why?name=+vlc", false).await;
         assert_eq!(status, 200);
         for part in [
             "value=\"vlc\"",
@@ -495,8 +504,8 @@ pub(super) mod tests {
             assert!(page.contains(part), "{part} is not in\n{page}");
         }
         assert!(!page.contains("192.0.2.7"), "{page}");
-        assert!(asked(&node, "GET", "/-/api/why?vlc", true).await.1.contains("\"client\":\"192.0.2.7\""));
-        let (_, page) = asked(&node, "GET", "/-/why?name=%3Cvcl%3E", false).await;
+        assert!(send_request(&node, "GET", "/-/api/why?vlc", true).await.1.contains("\"client\":\"192.0.2.7\""));
+        let (_, page) = send_request(&node, "GET", "/-/why?name=%3Cvcl%3E", false).await;
         assert!(page.contains("&lt;vcl&gt;") && page.contains("No client has requested"), "{page}");
     }
 
@@ -506,6 +515,6 @@ pub(super) mod tests {
             health: Health { degraded: vec!["disk full".into()], ..Health::default() },
             ..FakeNode::default()
         };
-        assert_eq!(asked(&node, "GET", "/-/health", false).await, (503, "degraded\ndisk full\n".into()));
+        assert_eq!(send_request(&node, "GET", "/-/health", false).await, (503, "degraded\ndisk full\n".into()));
     }
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use imirror_protocol::NodeId;
 use imirror_protocol::transfer::{
-    FinishedObject, GROUP, GetRequest, GrowingObject, OBJECT_MAX, PIECE_MAX, ResponseFrame, Span, Want, groups_of,
-    piece_head,
+    FinishedObject, GROUP_BYTES, GetRequest, OBJECT_MAX, PIECE_MAX, PartialObjectInfo, RequestedPart, ResponseFrame,
+    Span, groups_of, piece_head,
 };
 use imirror_protocol::wire::{self, HEADER_MAX};
 use parking_lot::{Mutex, MutexGuard};
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::cluster::description::encode;
 use crate::content::KeyHash;
-use crate::fetch::{Fetcher, LocalContent, Reader};
+use crate::fetch::{DownloadReader, Fetcher, LocalContent};
 use crate::os::clock::Clock;
 use crate::store::{Blob, Entry, ObjectId};
 use crate::telemetry::Telemetry;
@@ -35,7 +35,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Concurrency limits and timeouts for peer transfers.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct TransferLimits {
     /// Maximum number of concurrent transfers in total.
     pub transfers: u32,
     /// Maximum number of concurrent transfers to one peer.
@@ -46,7 +46,7 @@ pub struct Limits {
     pub stall: Duration,
 }
 
-impl Default for Limits {
+impl Default for TransferLimits {
     fn default() -> Self {
         let (request, stall) = (Duration::from_secs(2), Duration::from_secs(30));
         Self { transfers: 256, transfers_per_peer: 32, request, stall }
@@ -65,20 +65,20 @@ pub enum TransferOutcome {
     /// The request was invalid or did not arrive in time.
     BadRequest,
     /// The peer disconnected or stopped reading.
-    Left,
+    PeerLeft,
     /// The cached object is damaged, or the download being forwarded failed.
-    BrokenOff,
+    Interrupted,
 }
 
 /// Serves objects to the other nodes of the site. Cheap to clone.
 #[derive(Clone)]
-pub struct PeerService(Arc<Inner>);
+pub struct PeerService(Arc<PeerServiceInner>);
 
-struct Inner {
+struct PeerServiceInner {
     fetcher: Fetcher,
     telemetry: Arc<Telemetry>,
     clock: Clock,
-    limits: Limits,
+    limits: TransferLimits,
     in_progress: Mutex<ActiveTransfers>,
 }
 
@@ -90,18 +90,18 @@ struct ActiveTransfers {
 }
 
 impl PeerService {
-    pub fn new(fetcher: Fetcher, telemetry: Arc<Telemetry>, clock: Clock, limits: Limits) -> Self {
-        Self(Arc::new(Inner { fetcher, telemetry, clock, limits, in_progress: Mutex::default() }))
+    pub fn new(fetcher: Fetcher, telemetry: Arc<Telemetry>, clock: Clock, limits: TransferLimits) -> Self {
+        Self(Arc::new(PeerServiceInner { fetcher, telemetry, clock, limits, in_progress: Mutex::default() }))
     }
 
     /// Serves one request from `peer` after the stream's tag has been read. The future can be cancelled at any time.
     pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(&self, peer: NodeId, stream: S) -> TransferOutcome {
         let mut talk = PeerExchange { stream, service: self };
-        let ended = self.handle_request(peer, &mut talk).await.unwrap_or(TransferOutcome::Left);
+        let ended = self.handle_request(peer, &mut talk).await.unwrap_or(TransferOutcome::PeerLeft);
         if matches!(ended, TransferOutcome::Sent | TransferOutcome::NotHere | TransferOutcome::Busy)
             && talk.finish().await.is_err()
         {
-            return TransferOutcome::Left;
+            return TransferOutcome::PeerLeft;
         }
         ended
     }
@@ -113,7 +113,7 @@ impl PeerService {
     ) -> io::Result<TransferOutcome> {
         // Read the request before refusing it. If the stream closed while the peer was writing, the node would appear
         // broken rather than busy.
-        let get = match timeout(self.0.limits.request, talk.request()).await {
+        let get = match timeout(self.0.limits.request, talk.read_request()).await {
             Ok(Ok(Some(get))) => get,
             // The request type was added in a later version.
             Ok(Ok(None)) => return talk.send_not_here().await,
@@ -148,7 +148,7 @@ impl PeerService {
         get: &GetRequest,
     ) -> io::Result<TransferOutcome> {
         let key = KeyHash(get.key.0);
-        let mut here = pin!(self.0.fetcher.local_content(&key, get.known.map(ObjectId)));
+        let mut here = pin!(self.0.fetcher.local_content(&key, get.known_object.map(ObjectId)));
         let here = loop {
             match timeout(KEEP_ALIVE_INTERVAL, here.as_mut()).await {
                 Ok(here) => break here,
@@ -156,13 +156,13 @@ impl PeerService {
             }
         };
         match here {
-            Ok(LocalContent::Stored(entry, blob)) => self.send(talk, get, &entry, &blob).await,
-            Ok(LocalContent::Growing(reader)) => self.follow(talk, get, reader).await,
+            Ok(LocalContent::Stored(entry, blob)) => self.send_finished(talk, get, &entry, &blob).await,
+            Ok(LocalContent::Partial(reader)) => self.send_partial(talk, get, reader).await,
             Ok(LocalContent::Nothing) | Err(_) => talk.send_not_here().await,
         }
     }
 
-    async fn send<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn send_finished<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         talk: &mut PeerExchange<'_, S>,
         get: &GetRequest,
@@ -182,21 +182,21 @@ impl PeerService {
         let frame = response.filter(|_| entry.size <= OBJECT_MAX).and_then(|response| response.encode().ok());
         let Some(frame) = frame else { return talk.send_not_here().await };
         talk.send(&frame).await?;
-        if get.want == Want::Head {
+        if get.want == RequestedPart::Head {
             return Ok(TransferOutcome::Sent);
         }
-        if get.list {
-            talk.send(blob.list()).await?;
+        if get.needs_group_list {
+            talk.send(blob.group_list()).await?;
         }
         for groups in groups_of(&get.spans, entry.size) {
-            let (mut at, end) = (groups.start * GROUP, (groups.end * GROUP).min(entry.size));
+            let (mut at, end) = (groups.start * GROUP_BYTES, (groups.end * GROUP_BYTES).min(entry.size));
             while at < end {
-                let piece = match blob.bytes(at..end.min(at + CHUNK_BYTES)).await {
+                let piece = match blob.read_bytes(at..end.min(at + CHUNK_BYTES)).await {
                     Ok(piece) => piece,
                     Err(fault) => {
-                        self.0.telemetry.failed(self.0.clock.now(), entry.url.as_str(), &fault);
-                        self.0.fetcher.handles().store.drop_damaged(entry, &fault);
-                        return Ok(TransferOutcome::BrokenOff);
+                        self.0.telemetry.count_and_record_failure(self.0.clock.now(), entry.url.as_str(), &fault);
+                        self.0.fetcher.services().store.drop_damaged(entry, &fault);
+                        return Ok(TransferOutcome::Interrupted);
                     }
                 };
                 talk.send(&piece).await?;
@@ -207,27 +207,27 @@ impl PeerService {
         Ok(TransferOutcome::Sent)
     }
 
-    async fn follow<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn send_partial<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         talk: &mut PeerExchange<'_, S>,
         get: &GetRequest,
-        mut reader: Box<Reader>,
+        mut reader: Box<DownloadReader>,
     ) -> io::Result<TransferOutcome> {
         let plan = reader.download.plan();
-        let total = reader.download.total();
+        let total = reader.download.total_len();
         let response = encode(&plan.url, &plan.head, plan.class, plan.digest.as_ref())
-            .map(|description| ResponseFrame::Growing(GrowingObject { description, total }));
+            .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total }));
         let can_be_told = total.is_none_or(|total| total <= OBJECT_MAX);
         let frame = response.filter(|_| can_be_told).and_then(|response| response.encode().ok());
         let Some(frame) = frame else { return talk.send_not_here().await };
         talk.send(&frame).await?;
-        if get.want == Want::Head {
+        if get.want == RequestedPart::Head {
             return Ok(TransferOutcome::Sent);
         }
         let Span { start: mut at, end } = get.spans.first().copied().unwrap_or(Span { start: 0, end: u64::MAX });
         while at < end {
             let range = at..end.min(at.saturating_add(PIECE_MAX as u64));
-            let mut next = pin!(reader.arrived(range));
+            let mut next = pin!(reader.read_available(range));
             let arrived = loop {
                 match timeout(KEEP_ALIVE_INTERVAL, next.as_mut()).await {
                     Ok(arrived) => break arrived,
@@ -244,8 +244,8 @@ impl PeerService {
                 }
                 Ok(None) => break,
                 Err(_) => {
-                    talk.send_frame(&ResponseFrame::BrokenOff).await?;
-                    return Ok(TransferOutcome::BrokenOff);
+                    talk.send_frame(&ResponseFrame::Interrupted).await?;
+                    return Ok(TransferOutcome::Interrupted);
                 }
             }
         }
@@ -281,11 +281,11 @@ struct PeerExchange<'a, S> {
 
 impl<S: AsyncRead + Unpin> PeerExchange<'_, S> {
     /// Reads the request. Returns `None` if this version does not know the request type.
-    async fn request(&mut self) -> io::Result<Option<GetRequest>> {
+    async fn read_request(&mut self) -> io::Result<Option<GetRequest>> {
         let mut bytes = Vec::with_capacity(256);
         let mut stream = (&mut self.stream).take((HEADER_MAX + GetRequest::BODY_MAX) as u64);
         loop {
-            let header = wire::header(&bytes).map_err(io::Error::other)?;
+            let header = wire::parse_header(&bytes).map_err(io::Error::other)?;
             if let Some(header) = header.filter(|header| bytes.len() >= header.head + header.body) {
                 return GetRequest::decode(&bytes[..header.head + header.body]).map_err(io::Error::other);
             }

@@ -22,17 +22,17 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use super::client::{Client, HEADERS_MAX, ResponseFuture, requests_keep_alive, respond};
-use super::meter::Meter;
+use super::client::{Client, HEADERS_MAX, ResponseFuture, into_http_response, requests_keep_alive};
+use super::meter::ResponseMeter;
 use crate::content::Url;
 use crate::family::classify;
 use crate::os::tasks;
-use crate::proxy::read_ahead::{Feedback, Window};
+use crate::proxy::read_ahead::{ReadAheadWindow, WindowFeedback};
 use crate::proxy::{ProxyResponse, RequestLineRef};
 use crate::rules::carries_credentials;
 
 /// How far down the queue requests are started. Each response that waits for its turn keeps a file open.
-const DEPTH: usize = 32;
+const DEPTH_MAX: usize = 32;
 
 /// How long a response that stalls its source waits for its turn before it is dropped and requested again. Servers close a
 /// stalled connection after about a minute, which would truncate the response.
@@ -55,32 +55,32 @@ pub(super) struct Pipeline {
 
 #[derive(Default)]
 struct Queue {
-    requests: VecDeque<Queued>,
+    requests: VecDeque<QueuedRequest>,
     /// The number of requests at the front of the queue that have been started or skipped.
     considered: usize,
-    running: FuturesUnordered<JoinHandle<Feedback>>,
-    window: Window,
+    running: FuturesUnordered<JoinHandle<WindowFeedback>>,
+    window: ReadAheadWindow,
     /// Set while the current request is retried, so that no new download competes with it.
     is_paused: bool,
 }
 
-struct Queued {
+struct QueuedRequest {
     /// The request line and the headers, as they were received.
     head: Box<[u8]>,
-    started: Option<Box<Started>>,
+    started: Option<Box<StartedRequest>>,
 }
 
-struct Started {
+struct StartedRequest {
     request: Request<()>,
     /// Declared before `turn`, so that a task whose client has disconnected does not take that for its turn.
-    response: oneshot::Receiver<(ProxyResponse, Meter)>,
+    response: oneshot::Receiver<(ProxyResponse, ResponseMeter)>,
     /// Dropped when the request's turn has come.
     turn: oneshot::Sender<()>,
 }
 
 /// What follows the requests that `Pipeline::enqueue` has accepted.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Rest {
+pub(super) enum UnparsedInput {
     /// An incomplete request begins at this offset.
     Incomplete(usize),
     /// Nothing after this request may be started early: it can change something (RFC 9112 9.3.2), has a body, ends the
@@ -94,11 +94,11 @@ impl Pipeline {
     }
 
     /// Appends the requests at the start of `bytes`. A request that `accepts` rejects is a barrier.
-    pub(super) fn enqueue(&self, bytes: &[u8], accepts: impl Fn(&[u8]) -> bool) -> Rest {
-        split(bytes, |head| {
+    pub(super) fn enqueue(&self, bytes: &[u8], accepts: impl Fn(&[u8]) -> bool) -> UnparsedInput {
+        split_requests(bytes, |head| {
             let is_accepted = self.client.permitted && accepts(head);
             if is_accepted {
-                self.queue.lock().requests.push_back(Queued { head: head.into(), started: None });
+                self.queue.lock().requests.push_back(QueuedRequest { head: head.into(), started: None });
             }
             is_accepted
         })
@@ -128,25 +128,25 @@ impl Pipeline {
         let queue = &mut *self.queue.lock();
         loop {
             while let Poll::Ready(Some(feedback)) = queue.running.poll_next_unpin(cx) {
-                queue.window.adjust(feedback.unwrap_or(Feedback::None));
+                queue.window.adjust(feedback.unwrap_or(WindowFeedback::None));
             }
-            if queue.is_paused || queue.considered >= DEPTH || queue.running.len() >= queue.window.size() {
+            if queue.is_paused || queue.considered >= DEPTH_MAX || queue.running.len() >= queue.window.size() {
                 return;
             }
             let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
             queue.considered += 1;
-            if let Some(request) = parse(&queued.head).filter(|request| self.is_worth_starting(request)) {
+            if let Some(request) = parse_request(&queued.head).filter(|request| self.is_worth_starting(request)) {
                 let ((turn, is_turn), (respond, response)) = (oneshot::channel(), oneshot::channel());
                 let work = read_ahead(self.client.clone(), request.clone(), is_turn, respond, self.tasks.subscribe());
                 queue.running.push(tasks::spawn("read ahead", work));
-                queued.started = Some(Box::new(Started { request, turn, response }));
+                queued.started = Some(Box::new(StartedRequest { request, turn, response }));
             }
         }
     }
 
     fn is_worth_starting(&self, request: &Request<()>) -> bool {
         let service = &self.client.service;
-        let line = RequestLineRef::of(request.method(), request.uri(), request.headers());
+        let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers());
         line.is_none_or(|line| service.proxy.fast_path_hit(line, service.clock.now()).is_none())
             && is_for_repository(request)
     }
@@ -161,7 +161,7 @@ impl Pipeline {
             (started, !queue.requests.is_empty() || !queue.running.is_empty())
         };
         // A response is used only if hyper has parsed exactly the same request.
-        let started = started.filter(|started| is_same(&started.request, &request));
+        let started = started.filter(|started| is_same_request(&started.request, &request));
         let may_need_retry = || has_company && is_bodiless(&request) && is_for_repository(&request);
         if started.is_none() && !may_need_retry() {
             return self.client.handle(request);
@@ -174,20 +174,24 @@ impl Pipeline {
         }
         let (pipeline, request) = (self.clone(), request.map(drop));
         Either::Right(Box::pin(async move {
-            let (reply, meter) = pipeline.reply(&request, started).await;
-            Ok(respond(reply, meter, requests_keep_alive(request.headers())))
+            let (reply, meter) = pipeline.take_response(&request, started).await;
+            Ok(into_http_response(reply, meter, requests_keep_alive(request.headers())))
         }))
     }
 
     /// Returns the response to the current request. An error that read-ahead may have caused, by opening more connections
     /// than the server accepts, does not reach the client: the request is retried once, on its own.
-    async fn reply(&self, request: &Request<()>, started: Option<Box<Started>>) -> (ProxyResponse, Meter) {
+    async fn take_response(
+        &self,
+        request: &Request<()>,
+        started: Option<Box<StartedRequest>>,
+    ) -> (ProxyResponse, ResponseMeter) {
         let (client, clock) = (&self.client, &self.client.service.clock);
         // This meter logs the request if the client disconnects before there is a response.
-        let mut waiting = client.meter(request);
+        let mut waiting = client.start_meter(request);
         let was_started = started.is_some();
         let prepared = match started.map(|started| *started) {
-            Some(Started { turn, response, .. }) => {
+            Some(StartedRequest { turn, response, .. }) => {
                 drop(turn);
                 response.await.ok()
             }
@@ -211,10 +215,10 @@ impl Pipeline {
 }
 
 /// Handles a request without counting it. The caller resumes the meter if the response is sent.
-async fn handle(client: &Arc<Client>, request: Request<()>) -> (ProxyResponse, Meter) {
-    let mut meter = client.meter(&request);
+async fn handle(client: &Arc<Client>, request: Request<()>) -> (ProxyResponse, ResponseMeter) {
+    let mut meter = client.start_meter(&request);
     meter.suspend();
-    client.reply(request.map(|()| None), meter).await
+    client.build_response(request.map(|()| None), meter).await
 }
 
 /// Handles a request before its turn, and holds a slot until the body has arrived.
@@ -222,9 +226,9 @@ async fn read_ahead(
     client: Arc<Client>,
     request: Request<()>,
     mut is_turn: oneshot::Receiver<()>,
-    mut respond: oneshot::Sender<(ProxyResponse, Meter)>,
+    mut respond: oneshot::Sender<(ProxyResponse, ResponseMeter)>,
     _running: watch::Receiver<()>,
-) -> Feedback {
+) -> WindowFeedback {
     // A request that the client is waiting for needs no slot.
     let slot = tokio::select! {
         biased;
@@ -233,26 +237,26 @@ async fn read_ahead(
     };
     let (reply, meter) = tokio::select! {
         biased;
-        () = respond.closed() => return Feedback::None,
+        () = respond.closed() => return WindowFeedback::None,
         prepared = handle(&client, request) => prepared,
     };
     let (is_refused, download, since) = (reply.may_be_overload(), reply.download(), Instant::now());
     if slot.is_some() && reply.stalls_its_source() && timeout(STALL_TIMEOUT, is_turn).await.is_err() {
-        return Feedback::Downloaded(STALL_TIMEOUT);
+        return WindowFeedback::Downloaded(STALL_TIMEOUT);
     }
     let _ = respond.send((reply, meter));
     match download {
         Some(download) => {
-            download.completed().await;
-            Feedback::Downloaded(since.elapsed())
+            download.wait_for_completion().await;
+            WindowFeedback::Downloaded(since.elapsed())
         }
-        None if is_refused => Feedback::Refused,
-        None => Feedback::None,
+        None if is_refused => WindowFeedback::Refused,
+        None => WindowFeedback::None,
     }
 }
 
 /// Passes each complete request at the start of `bytes` to `accept`, until it reaches a barrier or `accept` returns false.
-fn split(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> Rest {
+fn split_requests(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> UnparsedInput {
     let mut at = 0;
     while at < bytes.len() {
         let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
@@ -260,10 +264,10 @@ fn split(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> Rest {
         match request.parse_with_uninit_headers(&bytes[at..], &mut headers) {
             Ok(Status::Partial) => break,
             Ok(Status::Complete(len)) if !is_barrier(&request) && accept(&bytes[at..at + len]) => at += len,
-            _ => return Rest::Barrier,
+            _ => return UnparsedInput::Barrier,
         }
     }
-    Rest::Incomplete(at)
+    UnparsedInput::Incomplete(at)
 }
 
 fn is_barrier(request: &httparse::Request<'_, '_>) -> bool {
@@ -277,7 +281,7 @@ fn is_barrier(request: &httparse::Request<'_, '_>) -> bool {
         || request.headers.iter().any(changes_framing)
 }
 
-fn parse(head: &[u8]) -> Option<Request<()>> {
+fn parse_request(head: &[u8]) -> Option<Request<()>> {
     let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut []);
     parsed.parse_with_uninit_headers(head, &mut headers).ok()?;
@@ -303,7 +307,7 @@ fn is_bodiless(request: &Request<Incoming>) -> bool {
     hyper::body::Body::is_end_stream(request.body())
 }
 
-fn is_same(ours: &Request<()>, hypers: &Request<Incoming>) -> bool {
+fn is_same_request(ours: &Request<()>, hypers: &Request<Incoming>) -> bool {
     (ours.method(), ours.uri(), ours.headers()) == (hypers.method(), hypers.uri(), hypers.headers())
 }
 
@@ -313,9 +317,9 @@ mod tests {
 
     const GET: &str = "GET /a.deb HTTP/1.1\r\nHost: example.org\r\n\r\n";
 
-    fn count(text: &str) -> (usize, Rest) {
+    fn count(text: &str) -> (usize, UnparsedInput) {
         let mut heads = 0;
-        let rest = split(text.as_bytes(), |_| {
+        let rest = split_requests(text.as_bytes(), |_| {
             heads += 1;
             true
         });
@@ -324,8 +328,8 @@ mod tests {
 
     #[test]
     fn incomplete_request_is_left_for_later() {
-        assert_eq!(count(&GET.repeat(2)), (2, Rest::Incomplete(2 * GET.len())));
-        assert_eq!(count(&format!("{GET}GET /b.deb HTTP/1.1\r\nHo")), (1, Rest::Incomplete(GET.len())));
+        assert_eq!(count(&GET.repeat(2)), (2, UnparsedInput::Incomplete(2 * GET.len())));
+        assert_eq!(count(&format!("{GET}GET /b.deb HTTP/1.1\r\nHo")), (1, UnparsedInput::Incomplete(GET.len())));
     }
 
     #[test]
@@ -339,7 +343,7 @@ mod tests {
             "GET /a.deb HTTP/1.0",
             "GET /a.deb HTTP/1.1\r\nBad name: x",
         ] {
-            assert_eq!(count(&format!("{GET}{barrier}\r\n\r\n{GET}")), (1, Rest::Barrier), "{barrier}");
+            assert_eq!(count(&format!("{GET}{barrier}\r\n\r\n{GET}")), (1, UnparsedInput::Barrier), "{barrier}");
         }
     }
 
@@ -353,7 +357,7 @@ mod tests {
             ("GET http://user:secret@example.org/pool/a_1_all.deb HTTP/1.1", false),
             ("GET http://example.org/pool/a_1_all.deb HTTP/1.1\r\nAuthorization: Basic eDp5", false),
         ] {
-            let request = parse(format!("{head}\r\n\r\n").as_bytes()).unwrap();
+            let request = parse_request(format!("{head}\r\n\r\n").as_bytes()).unwrap();
             assert_eq!(is_for_repository(&request), expected, "{head}");
         }
     }

@@ -20,10 +20,10 @@ use crate::upstream::{Hop, Request, Timeouts, UpstreamResponse};
 
 /// The path used to probe whether a host is a node. Requests for it do not trigger a probe, or two nodes would probe
 /// each other forever.
-const HEALTH: &str = "/-/health";
+const HEALTH_PATH: &str = "/-/health";
 
 /// Maximum time that a client waits for the probe.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a probe result is cached.
 const PROBE_TTL: Duration = Duration::from_secs(3600);
@@ -58,7 +58,7 @@ impl ClientService {
         if client.destination.is_some_and(|address| !net::is_local(address)) {
             return Addressee::Server(url);
         }
-        if url.path() == HEALTH {
+        if url.path() == HEALTH_PATH {
             return Addressee::Node;
         }
         match self.resolves_to_node(&url, client.address).await {
@@ -73,28 +73,28 @@ impl ClientService {
     }
 
     async fn resolves_to_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
-        let known = self.hosts.0.get(url.host());
-        if let Some((at, is_node)) = known
+        let cached = self.hosts.0.get(url.host());
+        if let Some((at, is_node)) = cached
             && self.clock.now().since(at) < PROBE_TTL
         {
             return Some(is_node);
         }
-        let probed = timeout(TIMEOUT, self.probe(url, client)).await.ok().flatten();
+        let probed = timeout(PROBE_TIMEOUT, self.probe_for_node(url, client)).await.ok().flatten();
         // If the probe fails, keep the previous result.
-        let is_node = probed.or(known.map(|(_, is_node)| is_node))?;
+        let is_node = probed.or(cached.map(|(_, is_node)| is_node))?;
         self.hosts.0.insert(url.host().to_owned(), (self.clock.now(), is_node));
         Some(is_node)
     }
 
-    async fn probe(&self, url: &Url, client: IpAddr) -> Option<bool> {
-        let upstreams = &self.proxy.handles().upstreams;
+    async fn probe_for_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
+        let upstreams = &self.proxy.services().upstreams;
         // A host that resolves to this machine or to the client, which is then a reverse proxy, refers to this node.
         let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_local(*address);
-        if upstreams.addresses(url.host()).await.iter().any(is_near) {
+        if upstreams.resolved_addresses(url.host()).await.iter().any(is_near) {
             return Some(true);
         }
-        let query = url.with_path_and_query(HEALTH).ok()?;
-        if upstreams.down(&query).is_some() {
+        let query = url.with_path_and_query(HEALTH_PATH).ok()?;
+        if upstreams.outage_fault(&query).is_some() {
             return None;
         }
         let (upstreams, hosts, clock) = (upstreams.clone(), self.hosts.clone(), self.clock.clone());

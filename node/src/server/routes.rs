@@ -13,7 +13,7 @@ use super::assets;
 use super::binary;
 use super::client::{Client, ClientService};
 use super::lists::{self, NodeListKind, Requester};
-use super::meter::{Meter, RequestTarget};
+use super::meter::{RequestTarget, ResponseMeter};
 use super::pages::{self, Audience};
 use super::redirected::Addressee;
 use super::setup;
@@ -24,7 +24,7 @@ use crate::fault::{Cause, Fault};
 use crate::indexes;
 use crate::os::tasks;
 use crate::proxy::target::{Target, at_short_name, parse_target, unknown_path};
-use crate::proxy::{ClientRequest, Content, ProxyResponse, RequestLineRef};
+use crate::proxy::{ClientRequest, ProxyResponse, RequestLineRef, ResponseContent};
 use crate::registries;
 use crate::repository::{ResolvedUrl, metalink};
 use crate::telemetry::{Outcome, Subject};
@@ -35,7 +35,7 @@ impl ClientService {
         &self,
         request: Request<Option<Incoming>>,
         client: &Client,
-        meter: &mut Meter,
+        meter: &mut ResponseMeter,
     ) -> Result<ProxyResponse, Fault> {
         let (method, headers) = (request.method(), request.headers());
         let is_repo = |name: &str| self.repos.is_repo(name);
@@ -51,7 +51,7 @@ impl ClientService {
             Addressee::Server(url) => Some(url),
             // Paths under `/-/` belong to the node, even if they are malformed.
             Addressee::Either(url) if url.path().starts_with("/-/") => None,
-            Addressee::Either(url) => Some(url).filter(|_| matches!(by_path, Ok(Target::Above(_)) | Err(_))),
+            Addressee::Either(url) => Some(url).filter(|_| matches!(by_path, Ok(Target::AboveRepo(_)) | Err(_))),
             Addressee::Node => None,
         };
         let names_node = request.uri().authority().is_none() && server.is_none();
@@ -83,8 +83,8 @@ impl ClientService {
                 let named = self.repos.resolve_path(&name, &rest)?;
                 Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
             }
-            Target::Above(path) => self.forward_above(request, client, &path, meter).await,
-            Target::Registry(path) => match registries::RegistryRequest::read(&path) {
+            Target::AboveRepo(path) => self.forward_above_repo(request, client, &path, meter).await,
+            Target::Registry(path) => match registries::RegistryRequest::parse(&path) {
                 Some(registries::RegistryRequest::VersionCheck) => Ok(registries::version_check_response()),
                 Some(registries::RegistryRequest::Content(url)) => {
                     let named = ResolvedUrl { key: url.clone(), sources: vec![url.clone()] };
@@ -92,11 +92,11 @@ impl ClientService {
                     // Disable the fast path, which would omit the digest header that some clients require.
                     Ok(registries::handle(&self.proxy, ClientRequest { line: None, ..asked }).await)
                 }
-                None => self.forward_above(request, client, &path, meter).await,
+                None => self.forward_above_repo(request, client, &path, meter).await,
             },
-            Target::List { list, rest } => {
+            Target::MirrorList { list, rest } => {
                 meter.set_target(RequestTarget::Text(list.to_string()), Subject::Own);
-                self.serve_list(request, &list, &rest, meter).await
+                self.serve_mirror_list_path(request, &list, &rest, meter).await
             }
             Target::Tunnel { host, port } => {
                 meter.set_target(RequestTarget::Text(format!("{host}:{port}")), Subject::Other);
@@ -104,7 +104,7 @@ impl ClientService {
             }
             Target::Own(path) => {
                 meter.set_target(RequestTarget::Text(path.clone()), Subject::Own);
-                self.own_page(&path, method, headers, client).await
+                self.serve_own_page(&path, method, headers, client).await
             }
             Target::Foreign(path) => {
                 meter.set_target(RequestTarget::Text(path.clone()), Subject::Own);
@@ -114,7 +114,7 @@ impl ClientService {
         }
     }
 
-    async fn own_page(
+    async fn serve_own_page(
         &self,
         path: &str,
         method: &Method,
@@ -137,23 +137,23 @@ impl ClientService {
             (script, None)
         } else if let Some(program) = binary::respond(path, &requester.own_name()).await.filter(|_| reads) {
             (program, None)
-        } else if path == pages::EVENTS {
-            pages::listen(&*self.operations, method)
+        } else if path == pages::EVENTS_PATH {
+            pages::subscribe_to_events(&*self.operations, method)
         } else {
             let reader = Audience::Client(&requester.own_name());
             (pages::respond(&*self.operations, method, path, reader).await, None)
         };
         let reply = page_response(page);
-        Ok(ProxyResponse { content: live.map_or(reply.content, Content::Live), ..reply })
+        Ok(ProxyResponse { content: live.map_or(reply.content, ResponseContent::Live), ..reply })
     }
 
     /// Serves a file from the repository of a mirror list. For the path `/`, returns the mirrors themselves.
-    async fn serve_list(
+    async fn serve_mirror_list_path(
         &self,
         request: Request<Option<Incoming>>,
         list: &Url,
         rest: &str,
-        meter: &mut Meter,
+        meter: &mut ResponseMeter,
     ) -> Result<ProxyResponse, Fault> {
         if request.method() != Method::GET && request.method() != Method::HEAD {
             return Ok(page_response(pages::method_not_allowed("GET, HEAD", "repositories are read-only\n")));
@@ -162,29 +162,29 @@ impl ClientService {
         let named = repo.resolve_path(rest)?;
         if rest == "/" {
             let mut mirrors = repo.mirrors();
-            mirrors.sort_by_cached_key(|mirror| self.proxy.handles().upstreams.down(mirror).is_some());
+            mirrors.sort_by_cached_key(|mirror| self.proxy.services().upstreams.outage_fault(mirror).is_some());
             let lines: String = mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
-            return Ok(page_response(pages::text(StatusCode::OK, "text/plain; charset=utf-8", lines)));
+            return Ok(page_response(pages::text_response(StatusCode::OK, "text/plain; charset=utf-8", lines)));
         }
-        if rest == metalink::ROOT {
+        if rest == metalink::REPOMD_PATH {
             self.operations.count_client(list, meter.client().address, request.headers().get(USER_AGENT));
         }
         Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
     }
 
     /// Serves a path that is above the client's repository, or that starts with a host name without a domain.
-    async fn forward_above(
+    async fn forward_above_repo(
         &self,
         request: Request<Option<Incoming>>,
         client: &Client,
         path: &str,
-        meter: &mut Meter,
+        meter: &mut ResponseMeter,
     ) -> Result<ProxyResponse, Fault> {
         if let Some(named) = self.proxy.above_repository(client.caller, path) {
             return Ok(self.forward(request, named.sources[0].clone(), named, meter).await);
         }
         let url = at_short_name(path).ok_or_else(|| unknown_path(path))?;
-        if self.proxy.handles().upstreams.addresses(url.host()).await.is_empty() {
+        if self.proxy.services().upstreams.resolved_addresses(url.host()).await.is_empty() {
             return Err(unknown_path(path));
         }
         let named = self.repos.resolve(&url);
@@ -196,9 +196,9 @@ impl ClientService {
         request: Request<Option<Incoming>>,
         url: Url,
         named: ResolvedUrl,
-        meter: &mut Meter,
+        meter: &mut ResponseMeter,
     ) -> ProxyResponse {
-        if let Some(repo) = self.repos.for_root(&named.key) {
+        if let Some(repo) = self.repos.for_base_url(&named.key) {
             self.operations.refresh_mirror_list(&repo).await;
         }
         let (asked, body) = client_request(request, url, named, meter);
@@ -214,33 +214,33 @@ impl ClientService {
             return Err(Fault::new(Cause::DestinationForbidden { detail: detail.into() }));
         }
         self.proxy.check_hops(request.headers())?;
-        let hops = self.proxy.handles().hops.forwarded_headers(request.headers());
+        let hops = self.proxy.services().hops.forwarded_headers(request.headers());
         let (mut upstream, hop) =
-            self.proxy.handles().upstreams.tunnel(host, port, &hops, Timeouts::LIKE_CLIENTS.connect).await?;
+            self.proxy.services().upstreams.open_tunnel(host, port, &hops, Timeouts::LIKE_CLIENTS.connect).await?;
         let telemetry = self.telemetry.clone();
         tasks::spawn("tunnel", async move {
             let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
             let mut client = TokioIo::new(upgraded);
             if let Ok((up, down)) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {
-                telemetry.tunnelled(up + down);
+                telemetry.count_tunnelled(up + down);
             }
         });
         let mut reply = ProxyResponse::text(StatusCode::OK, "", Outcome::Tunnel);
         reply.headers.clear();
-        reply.content = Content::Empty;
+        reply.content = ResponseContent::Empty;
         reply.from = Some(hop.to_string());
         Ok(reply)
     }
 
     /// Rejects a client that is not permitted. `/-/setup` returns 200 with a script that prints the reason, because
     /// `curl -f` and `wget -q` hide error responses.
-    pub(super) fn denied(&self, address: IpAddr, path: &str) -> ProxyResponse {
-        self.telemetry.refused(self.clock.now(), address);
+    pub(super) fn access_denied(&self, address: IpAddr, path: &str) -> ProxyResponse {
+        self.telemetry.record_refused(self.clock.now(), address);
         let text = format!(
             "imirror {} does not serve {address}.\nThe administrator can allow this address with `[clients] \
              {}`.\n",
             self.name,
-            self.clients.with([address])
+            self.clients.describe_with([address])
         );
         match path {
             "/-/setup" => ProxyResponse::text(StatusCode::OK, setup::error_script(&text), Outcome::Denied),
@@ -254,12 +254,13 @@ fn client_request(
     request: Request<Option<Incoming>>,
     url: Url,
     named: ResolvedUrl,
-    meter: &mut Meter,
+    meter: &mut ResponseMeter,
 ) -> (ClientRequest, Option<Incoming>) {
-    let line = RequestLineRef::of(request.method(), request.uri(), request.headers()).map(RequestLineRef::to_line);
+    let line =
+        RequestLineRef::from_request(request.method(), request.uri(), request.headers()).map(RequestLineRef::to_line);
     let (parts, body) = request.into_parts();
     meter.set_target(RequestTarget::Url(url.clone()), classify(&named.key).class.into());
-    let client = Some(meter.client().caller.by(&parts.headers));
+    let client = Some(meter.client().caller.with_user_agent(&parts.headers));
     let (method, headers) = (parts.method, parts.headers);
     (ClientRequest { method, url, key: named.key, sources: named.sources, headers, line, client }, body)
 }
@@ -267,7 +268,7 @@ fn client_request(
 /// Converts one of the node's own pages into a `ProxyResponse`.
 fn page_response(page: Response<Bytes>) -> ProxyResponse {
     let (parts, body) = page.into_parts();
-    let content = Content::Text(body);
+    let content = ResponseContent::Text(body);
     ProxyResponse { status: parts.status, headers: parts.headers, content, outcome: Outcome::Own, from: None }
 }
 

@@ -5,11 +5,11 @@ use http::{Response, StatusCode};
 pub use imirror_client::scripts::setup_script as script;
 use sha2::{Digest, Sha256};
 
-use super::pages::text;
-use crate::family::Client;
+use super::pages::text_response;
+use crate::family::ClientTool;
 
 /// Returns the manual proxy settings for a package manager, followed by the setup command, which covers more cases.
-pub fn manual_setup(client: &Client, node: &str) -> String {
+pub fn manual_setup(client: &ClientTool, node: &str) -> String {
     format!(
         "{}# Better, for repositories over https too, and so that this machine goes on without the node:\n# {}\n",
         client.manual_setup.replace("{node}", node),
@@ -43,13 +43,13 @@ pub(super) fn respond(path: &str, nodes: impl FnOnce() -> Vec<String>) -> Option
             let nodes = nodes().join(" ");
             // The node names are the only request data in the script, and must not contain shell metacharacters.
             if !is_plain(&nodes) {
-                return Some(text(StatusCode::BAD_REQUEST, "text/plain", "this is no name of a host\n"));
+                return Some(text_response(StatusCode::BAD_REQUEST, "text/plain", "this is no name of a host\n"));
             }
             format!("IMIRROR_SITE='{nodes}'\n{}", script()).into()
         }
         _ => return None,
     };
-    Some(text(StatusCode::OK, "text/x-shellscript; charset=utf-8", response))
+    Some(text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", response))
 }
 
 /// Returns a script that prints `why` and fails. Client scripts match on its first line.

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::client::HEAD_BYTES_MAX;
-use super::pipeline::{Pipeline, Rest};
+use super::pipeline::{Pipeline, UnparsedInput};
 use crate::os::sendfile::SendfileStream;
 
 /// The number of bytes that are read ahead in one call.
@@ -22,9 +22,9 @@ const READ_MAX: usize = 4096;
 
 /// Clones refer to the same stream.
 #[derive(Clone)]
-pub(super) struct Tap(Arc<Mutex<Inner>>);
+pub(super) struct PipelineTap(Arc<Mutex<TapInner>>);
 
-struct Inner {
+struct TapInner {
     stream: SendfileStream,
     /// `None` after a barrier: from then on, the tap does not know where requests begin.
     pipeline: Option<Arc<Pipeline>>,
@@ -34,13 +34,13 @@ struct Inner {
     unread: BytesMut,
 }
 
-impl Tap {
+impl PipelineTap {
     pub(super) fn new(stream: SendfileStream, pipeline: Arc<Pipeline>) -> Self {
-        let inner = Inner { stream, pipeline: Some(pipeline), incomplete: Vec::new(), unread: BytesMut::new() };
+        let inner = TapInner { stream, pipeline: Some(pipeline), incomplete: Vec::new(), unread: BytesMut::new() };
         Self(Arc::new(Mutex::new(inner)))
     }
 
-    /// Reads further requests, up to a limit. Returns `ReadyBytes` when the client has disconnected.
+    /// Reads further requests, up to a limit. Returns `Ready` when the client has disconnected.
     pub(super) fn poll_disconnect(&self, cx: &mut Context<'_>) -> Poll<()> {
         let inner = &mut *self.0.lock();
         // While nothing is queued, hyper is still reading from the stream itself.
@@ -57,7 +57,7 @@ impl Tap {
     }
 }
 
-impl Inner {
+impl TapInner {
     /// Reads from the socket and queues the requests that are now complete.
     fn poll_read(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
@@ -69,14 +69,16 @@ impl Inner {
             bytes = &joined;
         }
         match pipeline.enqueue(bytes, |_| true) {
-            Rest::Incomplete(at) if bytes.len() - at <= HEAD_BYTES_MAX => self.incomplete = bytes[at..].to_vec(),
+            UnparsedInput::Incomplete(at) if bytes.len() - at <= HEAD_BYTES_MAX => {
+                self.incomplete = bytes[at..].to_vec()
+            }
             _ => self.pipeline = None,
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncRead for Tap {
+impl AsyncRead for PipelineTap {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let inner = &mut *self.0.lock();
         if inner.unread.is_empty() {
@@ -89,7 +91,7 @@ impl AsyncRead for Tap {
     }
 }
 
-impl AsyncWrite for Tap {
+impl AsyncWrite for PipelineTap {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0.lock().stream).poll_write(cx, bytes)
     }

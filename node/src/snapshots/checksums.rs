@@ -21,13 +21,13 @@ use crate::store::Entry;
 /// The top-level metadata that is being served to a client.
 pub(crate) enum ServedMetadata<'a> {
     Stored(&'a Entry),
-    Growing(&'a Arc<Download>),
+    Partial(&'a Arc<Download>),
     /// The response is passed through, so the node does not know its content.
-    Passed,
+    PassedThrough,
 }
 
 /// What to serve after upstream has contradicted an expected checksum.
-pub(crate) enum Reconsidered {
+pub(crate) enum ChecksumDecision {
     /// The newest known checksum is enforced.
     Enforced(ExpectedContent),
     /// Every source contradicts the newest known checksum. The client gets what upstream sends, as it would without a
@@ -37,7 +37,7 @@ pub(crate) enum Reconsidered {
 
 /// How long a request for an installer file waits for the checksum list, which is small. After that, the checksums that
 /// are already known apply.
-const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECKSUM_FILE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a package request waits for the revalidation of top-level metadata. The revalidation continues after the
 /// timeout.
@@ -56,9 +56,9 @@ impl Snapshots {
         let expected = classification.expected_content();
         // A machine that is being installed may not have read the checksum list that was once served to its address.
         let client = client.filter(|_| !classification.is_installer);
-        let (generations, is_package) = (&self.handles().options.generations, expected.class == Class::Package);
-        let of_client = |root: &Url| self.state.client_roots.get(client?, root);
-        let of_connection = |root: &Url| self.state.client_roots.of_connection(client?, root);
+        let (generations, is_package) = (&self.services().options.generations, expected.class == Class::Package);
+        let of_client = |top_level: &Url| self.state.client_generations.get(client?, top_level);
+        let of_connection = |top_level: &Url| self.state.client_generations.for_connection(client?, top_level);
         // The checksum that prefixes a file name in `repodata` may be wrong. Only `repomd.xml` is authoritative.
         if expected.class.is_repository_content()
             && (classification.digest.is_none() || classification.may_be_misnamed())
@@ -66,7 +66,7 @@ impl Snapshots {
             // Other clients at the same address may have different indexes. For a package, metadata recorded only by
             // address therefore applies only if the current generation does not list the package.
             let mut checksum = if is_package { generations.expected_checksum(url, of_connection).await } else { None };
-            if checksum.is_none() && (!is_package || generations.root_of(url).is_none()) {
+            if checksum.is_none() && (!is_package || generations.top_level_of(url).is_none()) {
                 checksum = generations.expected_checksum(url, of_client).await;
             }
             if let Some(checksum) = checksum
@@ -77,7 +77,7 @@ impl Snapshots {
         }
         let is_open = is_package
             && classification.digest.is_none()
-            && (generations.varies(url) || !has_version(url) || self.is_outdated(url, client).await);
+            && (generations.has_conflicting_checksums(url) || !has_version(url) || self.is_outdated(url, client).await);
         if is_open { ExpectedContent { selector: VersionSelector::Current, ..expected } } else { expected }
     }
 
@@ -85,26 +85,26 @@ impl Snapshots {
     /// detects a stale package from an unknown mirror even when its age and length look right.
     async fn is_outdated(&self, url: &Url, client: Option<ClientConnection>) -> bool {
         // A cache lookup is cheaper than searching all repositories, and most of these packages are not cached.
-        let Some(entry) = self.handles().store.lookup(url.key_hash()).await.unwrap_or_default() else { return false };
+        let Some(entry) = self.services().store.lookup(url.key_hash()).await.unwrap_or_default() else { return false };
         let checksums = client.map(|client| self.checksums_by_path(url, client)).unwrap_or_default();
         let Some(first) = checksums.first() else { return false };
-        let known = self.handles().store.with_digest(&entry, first.digest.algorithm()).await;
+        let known = self.services().store.with_digest(&entry, first.digest.algorithm()).await;
         known.is_ok_and(|known| checksums.iter().any(|checksum| known.digest.as_ref() != Some(&checksum.digest)))
     }
 
     /// Returns the checksums that the client's metadata lists for the package at this path, in repositories on any
     /// host.
     pub(crate) fn checksums_by_path(&self, url: &Url, client: ClientConnection) -> Vec<ExpectedChecksum> {
-        let generations = &self.handles().options.generations;
-        generations.checksums_by_path(url, |root| self.state.client_roots.get(client, root))
+        let generations = &self.services().options.generations;
+        generations.checksums_by_path(url, |top_level| self.state.client_generations.get(client, top_level))
     }
 
     /// Returns whether current package indexes disagree about a package and no node has the version that the client
     /// expects. Only upstream can then decide which content is right.
     async fn is_disputed(&self, url: &Url, checksum: &ExpectedChecksum) -> bool {
-        let generations = &self.handles().options.generations;
+        let generations = &self.services().options.generations;
         generations.current_checksum(url).is_none()
-            && generations.root_of(url).is_some()
+            && generations.top_level_of(url).is_some()
             && !self.fetcher.is_cached_in_site(url, Some(checksum)).await
     }
 
@@ -112,8 +112,8 @@ impl Snapshots {
     pub(crate) async fn is_contradicted(&self, url: &Url, expected: &ExpectedContent) -> bool {
         expected.class == Class::Package
             && expected.digest().is_some()
-            && self.handles().contradicted.get(&expected.key(url)).is_some()
-            && self.handles().find(url, expected).await.is_none()
+            && self.services().contradicted.get(&expected.key(url)).is_some()
+            && self.services().find_stored(url, expected).await.is_none()
     }
 
     /// Looks up the checksum again after upstream's content did not match `with_checksum`. `classification` is the
@@ -121,43 +121,44 @@ impl Snapshots {
     ///
     /// If the newest known checksum is contradicted too, the top-level metadata is revalidated. The content is disputed
     /// if the checksum stays the same and every source has been tried or is distrusted.
-    pub(crate) async fn reconsider(
+    pub(crate) async fn reconsider_checksum(
         &self,
         url: &Url,
         sources: &[Url],
         client: Option<ClientConnection>,
         classification: &Classification,
         promised: &ExpectedContent,
-    ) -> Reconsidered {
-        let generations = &self.handles().options.generations;
+    ) -> ChecksumDecision {
+        let generations = &self.services().options.generations;
         let mut current = self.expected_content(url, classification, None).await;
         if self.is_contradicted(url, &current).await {
-            if let Some(root) = generations.root_of(url) {
-                self.revalidate(&root, RequestDirectives { revalidate: true, ..RequestDirectives::default() }).await;
+            if let Some(top_level) = generations.top_level_of(url) {
+                self.revalidate(&top_level, RequestDirectives { revalidate: true, ..RequestDirectives::default() })
+                    .await;
             }
             let newest = self.expected_content(url, classification, None).await;
             if newest.digest() == current.digest() {
                 let key = current.key(url);
-                let sources = self.handles().options.all_sources(url, sources.to_vec());
+                let sources = self.services().options.all_sources(url, sources.to_vec());
                 // A source is distrusted if it has recently sent content that did not match its checksum.
-                let are_distrusted = || sources.iter().all(|source| self.handles().upstreams.is_distrusted(source));
-                let are_all_asked = self.handles().contradicted.get(&key).unwrap_or_default();
+                let are_distrusted = || sources.iter().all(|source| self.services().upstreams.is_distrusted(source));
+                let are_all_asked = self.services().contradicted.get(&key).unwrap_or_default();
                 if are_all_asked || are_distrusted() {
-                    return Reconsidered::Disputed(newest);
+                    return ChecksumDecision::Disputed(newest);
                 }
                 // The metadata still lists this checksum, so try upstream again.
-                self.handles().contradicted.remove(&key);
+                self.services().contradicted.remove(&key);
             }
             current = newest;
         }
         // The generation recorded for the client lists different content. Drop the record, because the client may have
         // fetched a newer generation elsewhere.
         if current.digest() != promised.digest()
-            && let Some((client, root)) = client.zip(generations.root_of(url))
+            && let Some((client, top_level)) = client.zip(generations.top_level_of(url))
         {
-            self.state.client_roots.record(client, &root, None);
+            self.state.client_generations.record(client, &top_level, None);
         }
-        Reconsidered::Enforced(current)
+        ChecksumDecision::Enforced(current)
     }
 
     /// Returns the digest that the client's metadata lists for a package, if `expected` does not enforce one. A copy
@@ -171,31 +172,36 @@ impl Snapshots {
         if expected.class != Class::Package || expected.digest().is_some() {
             return None;
         }
-        let of_client = |root: &Url| self.state.client_roots.get(client?, root);
-        self.handles().options.generations.expected_checksum(url, of_client).await.map(|checksum| checksum.digest)
+        let of_client = |top_level: &Url| self.state.client_generations.get(client?, top_level);
+        self.services().options.generations.expected_checksum(url, of_client).await.map(|checksum| checksum.digest)
     }
 
     /// Refreshes the metadata that lists the requested file. A client that requests a package without having fetched
     /// top-level metadata on that connection may have newer indexes from elsewhere. Such revalidations are rate-limited
     /// per connection.
-    pub(crate) async fn follow_root(&self, url: &Url, classified: &Classification, client: Option<ClientConnection>) {
+    pub(crate) async fn refresh_top_level_for_client(
+        &self,
+        url: &Url,
+        classified: &Classification,
+        client: Option<ClientConnection>,
+    ) {
         if classified.is_installer {
             return self.update_digest(url, classified).await;
         }
         let is_followed = classified.class == Class::Package;
         let Some(client) = client.filter(|_| is_followed) else { return };
-        let Some(root) = self.handles().options.generations.root_of(url) else { return };
-        let now = self.handles().clock.now();
-        if self.state.client_roots.of_connection(client, &root).is_some() {
+        let Some(top_level) = self.services().options.generations.top_level_of(url) else { return };
+        let now = self.services().clock.now();
+        if self.state.client_generations.for_connection(client, &top_level).is_some() {
             return;
         }
-        let Some(_others_wait) = self.state.followed.begin(client, &root, now).await else { return };
-        let is_silent = self.state.followed.is_silent(&root, now);
+        let Some(_others_wait) = self.state.refreshes.begin(client, &top_level, now).await else { return };
+        let is_silent = self.state.refreshes.is_unresponsive(&top_level, now);
         let snapshots = self.clone();
         let following = tasks::spawn("follow", async move {
-            let mut revalidation = pin!(snapshots.revalidate(&root, RequestDirectives::default()));
+            let mut revalidation = pin!(snapshots.revalidate(&top_level, RequestDirectives::default()));
             let answered = timeout(FOLLOW_TIMEOUT, &mut revalidation).await;
-            snapshots.state.followed.end(&root, answered == Ok(true), snapshots.handles().clock.now());
+            snapshots.state.refreshes.end(&top_level, answered == Ok(true), snapshots.services().clock.now());
             if answered.is_err() {
                 revalidation.await;
             }
@@ -209,68 +215,75 @@ impl Snapshots {
     /// boot loaders request kernels and images without it. If no list is known and the file is not cached yet, the
     /// default list of the installer tree is tried.
     async fn update_digest(&self, url: &Url, classified: &Classification) {
-        let (fetcher, generations) = (&self.fetcher, &self.handles().options.generations);
-        let mut list = generations.root_of(url);
-        if list.is_none() && fetcher.handles().find(url, &classified.expected_content()).await.is_none() {
-            list = checksum_file_url(url);
+        let (fetcher, generations) = (&self.fetcher, &self.services().options.generations);
+        let mut package_index = generations.top_level_of(url);
+        if package_index.is_none()
+            && fetcher.services().find_stored(url, &classified.expected_content()).await.is_none()
+        {
+            package_index = checksum_file_url(url);
         }
-        let Some(list) = list else { return };
+        let Some(package_index) = package_index else { return };
         // After a timeout the fetch continues, so that the next request can use its result.
-        let answered = timeout(LIST_TIMEOUT, self.revalidate(&list, RequestDirectives::default())).await.is_ok();
+        let answered =
+            timeout(CHECKSUM_FILE_TIMEOUT, self.revalidate(&package_index, RequestDirectives::default())).await.is_ok();
         // If upstream has removed the list, its checksums no longer apply.
         if answered
-            && generations.knows(&list)
-            && fetcher.handles().find(&list, &classify(&list).expected_content()).await.is_none()
+            && generations.has_top_level(&package_index)
+            && fetcher
+                .services()
+                .find_stored(&package_index, &classify(&package_index).expected_content())
+                .await
+                .is_none()
         {
-            generations.forget(&list);
+            generations.remove_top_level(&package_index);
         }
     }
 
     /// Returns the name of the most recently requested configured repository whose top-level metadata this client has.
     pub(crate) fn repository_of(&self, client: ClientConnection) -> Option<String> {
-        let views = self.handles().options.generations.views().into_iter();
-        let used = views.filter(|view| self.state.client_roots.get(client, &view.url).is_some());
+        let views = self.services().options.generations.views().into_iter();
+        let used = views.filter(|view| self.state.client_generations.get(client, &view.url).is_some());
         let classification = used
-            .filter_map(|used| Some((used.requested_at, self.handles().options.repos.name_of(&used.url)?.to_owned())));
+            .filter_map(|used| Some((used.requested_at, self.services().options.repos.name_of(&used.url)?.to_owned())));
         classification.max().map(|(_, name)| name)
     }
 
     /// Records that a client received or revalidated top-level metadata, because it will next request the files listed
     /// there.
-    pub(crate) fn record_served(&self, client: Option<ClientConnection>, url: &Url, root: ServedMetadata<'_>) {
-        let Some(client) = client.filter(|_| root::locate(url).is_some()) else { return };
-        self.handles().options.generations.record_request(url, self.handles().clock.now());
-        let note = |object| self.state.client_roots.record(client, url, object);
-        match root {
+    pub(crate) fn record_served(&self, client: Option<ClientConnection>, url: &Url, top_level: ServedMetadata<'_>) {
+        let Some(client) = client.filter(|_| root::locate_top_level(url).is_some()) else { return };
+        self.services().options.generations.record_request(url, self.services().clock.now());
+        let note = |object| self.state.client_generations.record(client, url, object);
+        match top_level {
             ServedMetadata::Stored(entry) => {
                 note(Some(entry.object.0));
                 // Rebuild the parsed record of the metadata if it has been lost from disk.
-                let Some(reading) = self.handles().options.generations.reparse_if_needed(url, entry.object.0) else {
+                let Some(reading) = self.services().options.generations.reparse_if_needed(url, entry.object.0) else {
                     return;
                 };
                 let (snapshots, key) = (self.clone(), entry.key);
                 tasks::spawn("relearn", async move {
-                    if let Some(entry) = snapshots.handles().store.lookup(key).await.unwrap_or_default() {
+                    if let Some(entry) = snapshots.services().store.lookup(key).await.unwrap_or_default() {
                         snapshots.fetcher.read_metadata(&entry, reading).await;
                     }
                 });
             }
-            ServedMetadata::Growing(download) if !download.was_refused_by_store() => {
+            ServedMetadata::Partial(download) if !download.was_refused_by_store() => {
                 note(None);
                 // The content ID will be known before the client has received the last byte.
-                let (snapshots, download, root) = (self.clone(), download.clone(), url.clone());
+                let (snapshots, download, top_level) = (self.clone(), download.clone(), url.clone());
                 tasks::spawn("handed", async move {
-                    if let Some(entry) = download.stored().await {
-                        snapshots.state.client_roots.record(client, &root, Some(entry.object.0));
+                    if let Some(entry) = download.wait_until_stored().await {
+                        snapshots.state.client_generations.record(client, &top_level, Some(entry.object.0));
                     } else if download.was_refused_by_store() {
-                        snapshots.handles().options.generations.forget(&root);
+                        snapshots.services().options.generations.remove_top_level(&top_level);
                     }
                 });
             }
             // The node cannot read metadata that it does not store, so the checksums that it knows may be outdated.
-            ServedMetadata::Growing(_) | ServedMetadata::Passed => {
+            ServedMetadata::Partial(_) | ServedMetadata::PassedThrough => {
                 note(None);
-                self.handles().options.generations.forget(url);
+                self.services().options.generations.remove_top_level(url);
             }
         }
     }

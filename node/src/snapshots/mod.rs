@@ -27,10 +27,10 @@ use crate::os::tasks;
 use crate::repository::{ListedFile, metalink, root};
 use crate::rules::CacheDecision;
 use crate::rules::packages::RequestDirectives;
-use client_roots::{ClientRoots, RootRefreshes};
-use signatures::content;
+use client_roots::{ClientGenerations, TopLevelRefreshes};
+use signatures::read_content;
 
-pub(crate) use checksums::{Reconsidered, ServedMetadata};
+pub(crate) use checksums::{ChecksumDecision, ServedMetadata};
 pub use client_roots::ClientConnection;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
@@ -46,30 +46,30 @@ const VERIFICATIONS_MAX: usize = 2;
 #[derive(Clone)]
 pub struct Snapshots {
     pub fetcher: Fetcher,
-    state: Arc<State>,
+    state: Arc<SnapshotsInner>,
 }
 
-struct State {
-    client_roots: ClientRoots,
-    followed: RootRefreshes,
+struct SnapshotsInner {
+    client_generations: ClientGenerations,
+    refreshes: TopLevelRefreshes,
     /// Content IDs of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
     /// Limits concurrent signature verifications.
-    checking: Semaphore,
+    verification_slots: Semaphore,
 }
 
 impl Snapshots {
     /// Returns the store, the site and the other components that requests use.
-    pub fn handles(&self) -> &Services {
-        self.fetcher.handles()
+    pub fn services(&self) -> &Services {
+        self.fetcher.services()
     }
 
     pub fn new(fetcher: Fetcher) -> Self {
-        let state = Arc::new(State {
-            client_roots: ClientRoots::new(),
-            followed: RootRefreshes::new(),
+        let state = Arc::new(SnapshotsInner {
+            client_generations: ClientGenerations::new(),
+            refreshes: TopLevelRefreshes::new(),
             trusted: Cache::new(TRUSTED_MAX),
-            checking: Semaphore::new(VERIFICATIONS_MAX),
+            verification_slots: Semaphore::new(VERIFICATIONS_MAX),
         });
         Self { fetcher, state }
     }
@@ -77,7 +77,7 @@ impl Snapshots {
     /// Fetches a file. New top-level metadata is served only after the files that clients need from it are cached. Also
     /// returns whether the request joined another request's fetch.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
-        let (waiter, leader) = self.fetcher.enter(&fetch);
+        let (waiter, leader) = self.fetcher.join_or_lead(&fetch);
         let snapshots = self.clone();
         let work = leader.map(|leader| {
             async move {
@@ -87,12 +87,12 @@ impl Snapshots {
             }
             .boxed()
         });
-        tasks::alongside("fetch", work, waiter.outcome()).await
+        tasks::run_alongside("fetch", work, waiter.wait_for_outcome()).await
     }
 
     /// Fetches a file without joining a concurrent fetch of the same key.
     async fn fetch_now(&self, fetch: FetchRequest) -> FetchOutcome {
-        let repo = self.handles().options.repos.for_root(&fetch.url);
+        let repo = self.services().options.repos.for_base_url(&fetch.url);
         match repo.and_then(|repo| repo.permitted_versions()) {
             Some(permitted) => self.fetch_permitted(fetch, &permitted).await,
             None => self.fetch_whole(fetch).await,
@@ -101,34 +101,35 @@ impl Snapshots {
 
     /// Revalidates top-level metadata if `directives` and its age require that. Returns `false` if upstream did not
     /// give a usable response.
-    pub(crate) async fn revalidate(&self, root: &Url, directives: RequestDirectives) -> bool {
-        let expected = classify(root).expected_content();
-        let cached = self.handles().find(root, &expected).await;
-        if self.handles().decide(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
+    pub(crate) async fn revalidate(&self, top_level: &Url, directives: RequestDirectives) -> bool {
+        let expected = classify(top_level).expected_content();
+        let cached = self.services().find_stored(top_level, &expected).await;
+        if self.services().cache_decision(&expected, cached.as_ref(), directives) == CacheDecision::Serve {
             return true;
         }
-        let fetch = FetchRequest::new(self.handles().options.repos.resolve(root), expected);
+        let fetch = FetchRequest::new(self.services().options.repos.resolve(top_level), expected);
         // Some repositories send the same `Last-Modified` date for every version.
         let fetch = FetchRequest { cached, force_revalidate: directives.revalidate, trusts_dates: false, ..fetch };
         let fetched = self.fetch(fetch).await.0;
-        if let FetchOutcome::Download(download) = &fetched {
-            download.completed().await;
+        if let FetchOutcome::Downloading(download) = &fetched {
+            download.wait_for_completion().await;
         }
         !matches!(fetched, FetchOutcome::Failed(_) | FetchOutcome::Stale(_))
     }
 
     /// Returns the digest and size of the package or top-level metadata that clients currently get at `url`, for the
     /// node's own metalinks. Returns `None` if the version cannot be determined quickly.
-    pub async fn version(&self, url: &Url) -> Option<metalink::Version> {
+    pub async fn metalink_version(&self, url: &Url) -> Option<metalink::RepomdVersion> {
         let expected = self.expected_content(url, &classify(url), None).await;
         if let Some(digest) = expected.digest() {
-            return Some(metalink::Version::of(digest, expected.size()));
+            return Some(metalink::RepomdVersion::new(digest, expected.size()));
         }
         let _ = timeout(VERSION_TIMEOUT, self.revalidate(url, RequestDirectives::default())).await;
-        let stored = self.handles().find(url, &expected).await.filter(|_| root::locate(url).is_some())?;
+        let stored =
+            self.services().find_stored(url, &expected).await.filter(|_| root::locate_top_level(url).is_some())?;
         let digest =
-            Digest::new(Algorithm::Sha256, &Sha256::digest(content(&self.handles().store, &stored).await.ok()?))?;
-        Some(metalink::Version::of(&digest, Some(stored.size)))
+            Digest::new(Algorithm::Sha256, &Sha256::digest(read_content(&self.services().store, &stored).await.ok()?))?;
+        Some(metalink::RepomdVersion::new(&digest, Some(stored.size)))
     }
 
     /// Checks for newer top-level metadata, unless the site has done so within `age`, and prefetches the new versions
@@ -136,16 +137,22 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails if upstream is unreachable or does not send valid metadata. The cached version then stays in use.
-    pub async fn refresh(&self, root: &Url, age: Duration, throttle: &Arc<PrefetchThrottle>) -> Result<(), Fault> {
+    pub async fn refresh_top_level(
+        &self,
+        top_level: &Url,
+        age: Duration,
+        throttle: &Arc<PrefetchThrottle>,
+    ) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
-        let (key, expected) = fetcher.handles().options.resolve_url(root, None);
-        let cached = fetcher.handles().find(&key, &expected).await;
-        let fetch = FetchRequest::for_prefetch(self.handles().options.repos.resolve(root), expected, age, throttle);
+        let (key, expected) = fetcher.services().options.resolve_url(top_level, None);
+        let cached = fetcher.services().find_stored(&key, &expected).await;
+        let fetch =
+            FetchRequest::for_prefetch(self.services().options.repos.resolve(top_level), expected, age, throttle);
         // Keep this fetch separate from those of clients, which may require a fresher result than `age` allows.
         match self.fetch_now(FetchRequest { cached, ..fetch }).await {
             FetchOutcome::Failed(fault) | FetchOutcome::Stale(fault) => return Err(fault),
-            FetchOutcome::Download(download) => {
-                if let Some(entry) = download.stored().await {
+            FetchOutcome::Downloading(download) => {
+                if let Some(entry) = download.wait_until_stored().await {
                     fetcher.parse_metadata(&key, &entry).await;
                 }
             }
@@ -158,14 +165,18 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails under the same conditions as [`Fetcher::prefetch`].
-    pub async fn refresh_index(&self, list: &ListedFile, throttle: &Arc<PrefetchThrottle>) -> Result<(), Fault> {
+    pub async fn refresh_index(
+        &self,
+        package_index: &ListedFile,
+        throttle: &Arc<PrefetchThrottle>,
+    ) -> Result<(), Fault> {
         let fetcher = &self.fetcher;
-        let (key, expected) = fetcher.handles().options.resolve_url(&list.url, Some(&list.checksum));
+        let (key, expected) = fetcher.services().options.resolve_url(&package_index.url, Some(&package_index.checksum));
         // A copy on a peer is not enough, because this node has to parse the index.
-        if fetcher.handles().find(&key, &expected).await.is_none() {
-            fetcher.prefetch(&list.url, Some(&list.checksum), throttle).await?;
+        if fetcher.services().find_stored(&key, &expected).await.is_none() {
+            fetcher.prefetch(&package_index.url, Some(&package_index.checksum), throttle).await?;
         }
-        if let Some(entry) = fetcher.handles().find(&key, &expected).await {
+        if let Some(entry) = fetcher.services().find_stored(&key, &expected).await {
             fetcher.parse_metadata(&key, &entry).await;
         }
         Ok(())

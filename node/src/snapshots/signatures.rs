@@ -20,7 +20,7 @@ use crate::repository::signature::{Signature, verify};
 use crate::repository::{ContentId, root};
 use crate::rules::CacheDecision;
 use crate::rules::packages::{self, RequestDirectives};
-use crate::store::{Entry, ObjectPlan, Store, blocking};
+use crate::store::{Entry, ObjectPlan, Store, run_blocking};
 use crate::telemetry::Outcome;
 use crate::upstream::Request;
 
@@ -30,42 +30,42 @@ impl Snapshots {
     ///
     /// # Errors
     /// Fails if the signature cannot be fetched, is invalid or cannot be verified.
-    pub(super) async fn fetch_signed_root(
+    pub(super) async fn fetch_signed_top_level(
         &self,
         fetch: &FetchRequest,
         from: &MetadataSource,
-        root: &Arc<Entry>,
+        top_level: &Arc<Entry>,
     ) -> Result<(), Fault> {
-        let (url, keyring) = (&fetch.url, self.handles().options.keyring(&fetch.url));
+        let (url, keyring) = (&fetch.url, self.services().options.keyring_for(&fetch.url));
         let mut signature = None;
-        if let Some(Signature::Detached(beside)) = Signature::of(url) {
-            let used = self.handles().store.lookup(beside.key_hash()).await.unwrap_or_default();
+        if let Some(Signature::Detached(beside)) = Signature::for_top_level(url) {
+            let used = self.services().store.lookup(beside.key_hash()).await.unwrap_or_default();
             if keyring.is_none() && used.is_none() {
                 return Ok(());
             }
             // Keep the previous signature for clients that still have the previous metadata.
-            if let (Some(used), Some(old)) = (used, self.handles().options.generations.current_root(url)) {
+            if let (Some(used), Some(old)) = (used, self.services().options.generations.current_top_level(url)) {
                 let key = signature_key(&old);
-                if self.handles().store.lookup(key).await.unwrap_or_default().is_none() {
-                    self.handles().store.link(&used, key, beside.clone()).await;
+                if self.services().store.lookup(key).await.unwrap_or_default().is_none() {
+                    self.services().store.link(&used, key, beside.clone()).await;
                 }
             }
             signature = match from {
                 MetadataSource::Mirror(mirror) => {
-                    let signature = self.fetch_signature(fetch, mirror, root).await?;
+                    let signature = self.fetch_signature(fetch, mirror, top_level).await?;
                     if signature.is_none() {
                         // The cached signature belongs to older metadata. Remove it so that clients get upstream's.
-                        let _ = self.handles().store.remove(beside.key_hash()).await;
+                        let _ = self.services().store.remove(beside.key_hash()).await;
                     }
                     signature
                 }
                 // Copy the signature that the peer has cached for this version.
                 MetadataSource::Peer(peer) => {
-                    let key = storage_key(root);
-                    if self.fetcher.copy(key, *peer).await
-                        && let Ok(Some(entry)) = self.handles().store.lookup(key).await
+                    let key = storage_key(top_level);
+                    if self.fetcher.copy_from_peer(key, *peer).await
+                        && let Ok(Some(entry)) = self.services().store.lookup(key).await
                     {
-                        self.handles().store.link(&entry, beside.key_hash(), beside.clone()).await;
+                        self.services().store.link(&entry, beside.key_hash(), beside.clone()).await;
                     }
                     None
                 }
@@ -73,13 +73,13 @@ impl Snapshots {
         }
         // Metadata that needs verification is never taken from a peer.
         let (Some(keyring), MetadataSource::Mirror(source)) = (keyring, from) else { return Ok(()) };
-        let checked = self.check(keyring, root, signature).await;
+        let checked = self.verify_signature(keyring, top_level, signature).await;
         let checked = checked.map_err(|why| {
             Fault::malformed(source.authority(), format!("cannot verify the signature of {url}: {why}"))
         });
         checked.inspect_err(|fault| {
             tracing::warn!(%url, %source, %fault, "rejected top-level metadata");
-            self.handles().upstreams.distrust(source, fault);
+            self.services().upstreams.distrust(source, fault);
         })
     }
 
@@ -89,92 +89,97 @@ impl Snapshots {
         &self,
         fetch: &FetchRequest,
         source: &Url,
-        root: &Arc<Entry>,
+        top_level: &Arc<Entry>,
     ) -> Result<Option<Vec<u8>>, Fault> {
-        let both = (Signature::of(source), Signature::of(&fetch.url));
+        let both = (Signature::for_top_level(source), Signature::for_top_level(&fetch.url));
         let (Some(Signature::Detached(url)), Some(Signature::Detached(beside))) = both else { return Ok(None) };
-        let request = Request::new(Method::GET, url, fetch.request_headers(&self.handles().hops));
-        let response = self.handles().upstreams.fetch(request).await?;
-        let has_end = response.body.has_end() || self.handles().options.keyring(&fetch.url).is_some();
+        let request = Request::new(Method::GET, url, fetch.request_headers(&self.services().hops));
+        let response = self.services().upstreams.fetch(request).await?;
+        let has_end = response.body.has_known_end() || self.services().options.keyring_for(&fetch.url).is_some();
         let response = read_small_response(response).await?;
         if response.status != StatusCode::OK || !has_end || is_html(&response.body) {
             return Ok(None);
         }
-        let head = packages::stored_head(&response.headers, self.handles().clock.now());
+        let head = packages::stored_head(&response.headers, self.services().clock.now());
         let length = Some(response.body.len() as u64);
-        let plan = ObjectPlan::new(beside.clone(), storage_key(root), Class::MutableMetadata, head, length);
-        let entry = store_file(&self.handles().store, plan, Cursor::new(response.body.clone())).await?;
-        self.handles().store.link(&entry, beside.key_hash(), beside).await;
+        let plan = ObjectPlan::new(beside.clone(), storage_key(top_level), Class::MutableMetadata, head, length);
+        let entry = store_file(&self.services().store, plan, Cursor::new(response.body.clone())).await?;
+        self.services().store.link(&entry, beside.key_hash(), beside).await;
         Ok(Some(response.body.to_vec()))
     }
 
     /// Returns whether cached top-level metadata has a valid signature, or needs none. The metadata may have been
     /// cached before the keyring was configured.
-    pub(crate) async fn is_trusted(&self, url: &Url, root: &Arc<Entry>) -> bool {
-        let Some(keyring) = self.handles().options.keyring(url) else { return true };
-        let Some(kind) = Signature::of(url) else { return false };
-        if self.state.trusted.get(&root.object.0).is_some() {
+    pub(crate) async fn is_trusted(&self, url: &Url, top_level: &Arc<Entry>) -> bool {
+        let Some(keyring) = self.services().options.keyring_for(url) else { return true };
+        let Some(kind) = Signature::for_top_level(url) else { return false };
+        if self.state.trusted.get(&top_level.object.0).is_some() {
             return true;
         }
         let signature = match kind {
-            Signature::Detached(_) => match self.handles().store.lookup(storage_key(root)).await {
-                Ok(Some(signature)) => content(&self.handles().store, &signature).await.ok(),
+            Signature::Detached(_) => match self.services().store.lookup(storage_key(top_level)).await {
+                Ok(Some(signature)) => read_content(&self.services().store, &signature).await.ok(),
                 _ => return false,
             },
             Signature::Inline => None,
         };
-        self.check(keyring, root, signature).await.is_ok()
+        self.verify_signature(keyring, top_level, signature).await.is_ok()
     }
 
-    async fn check(&self, keyring: &Path, root: &Arc<Entry>, signature: Option<Vec<u8>>) -> Result<(), String> {
-        match Signature::of(&root.url) {
+    async fn verify_signature(
+        &self,
+        keyring: &Path,
+        top_level: &Arc<Entry>,
+        signature: Option<Vec<u8>>,
+    ) -> Result<(), String> {
+        match Signature::for_top_level(&top_level.url) {
             Some(Signature::Detached(_)) if signature.is_none() => return Err("the signature is missing".into()),
             // Alpine uses a different signature format, which only the clients can verify.
             None => return Err("the node cannot verify signatures for this repository type; remove `keyring`".into()),
             _ => {}
         }
-        let bytes = content(&self.handles().store, root).await.map_err(|fault| fault.to_string())?;
-        let (keyring, _one_of_few) = (keyring.to_owned(), self.state.checking.acquire().await);
-        let checked = tasks::blocking("verify", move || verify(&keyring, &bytes, signature.as_deref())).await;
+        let bytes = read_content(&self.services().store, top_level).await.map_err(|fault| fault.to_string())?;
+        let (keyring, _one_of_few) = (keyring.to_owned(), self.state.verification_slots.acquire().await);
+        let checked = tasks::run_blocking("verify", move || verify(&keyring, &bytes, signature.as_deref())).await;
         checked.map_err(|panic| panic.to_string())??;
-        self.state.trusted.insert(root.object.0, ());
+        self.state.trusted.insert(top_level.object.0, ());
         Ok(())
     }
 
-    /// Returns the signature for the client's version of `root`, if it is known. The signature of the current version
-    /// is revalidated with `fetch`, because upstream may publish it late or replace it. That of an older version is
-    /// served from the cache.
-    pub(crate) async fn signature(
+    /// Returns the signature for the client's version of `top_level`, if it is known. The signature of the current
+    /// version is revalidated with `fetch`, because upstream may publish it late or replace it. That of an older
+    /// version is served from the cache.
+    pub(crate) async fn find_signature(
         &self,
-        root: &Url,
+        top_level: &Url,
         fetch: FetchRequest,
         client: Option<ClientConnection>,
         directives: RequestDirectives,
     ) -> Option<(Arc<Entry>, Outcome)> {
         let url = fetch.url.clone();
-        let served = client.and_then(|client| self.state.client_roots.get(client, root));
-        let object = served.or_else(|| self.handles().options.generations.current_root(root))?;
+        let served = client.and_then(|client| self.state.client_generations.get(client, top_level));
+        let object = served.or_else(|| self.services().options.generations.current_top_level(top_level))?;
         let key = signature_key(&object);
-        let kept = self.handles().store.lookup(key).await.unwrap_or_default();
-        if self.handles().options.generations.current_root(root) != Some(object) {
+        let kept = self.services().store.lookup(key).await.unwrap_or_default();
+        if self.services().options.generations.current_top_level(top_level) != Some(object) {
             return Some((kept?, Outcome::Hit));
         }
         let kept = match kept {
             Some(kept) => kept,
             None => {
-                let used = self.handles().store.lookup(url.key_hash()).await.unwrap_or_default()?;
-                self.handles().store.link(&used, key, url.clone()).await?
+                let used = self.services().store.lookup(url.key_hash()).await.unwrap_or_default()?;
+                self.services().store.link(&used, key, url.clone()).await?
             }
         };
-        if self.handles().decide(&fetch.expected, Some(&kept), directives) == CacheDecision::Serve {
+        if self.services().cache_decision(&fetch.expected, Some(&kept), directives) == CacheDecision::Serve {
             return Some((kept, Outcome::Hit));
         }
-        self.handles().telemetry.revalidated();
+        self.services().telemetry.count_revalidation();
         let fetch = FetchRequest { cached: Some(kept.clone()), force_revalidate: directives.revalidate, ..fetch };
         match self.fetch(fetch).await.0 {
-            FetchOutcome::Download(download) => match download.stored().await {
-                Some(new) if self.belongs_to(&new, root, &object).await => {
-                    let linked = self.handles().store.link(&new, key, url).await?;
+            FetchOutcome::Downloading(download) => match download.wait_until_stored().await {
+                Some(new) if self.belongs_to(&new, top_level, &object).await => {
+                    let linked = self.services().store.link(&new, key, url).await?;
                     Some((linked, Outcome::RefreshModified))
                 }
                 _ => Some((kept, Outcome::RefreshUnmodified)),
@@ -188,39 +193,44 @@ impl Snapshots {
 
     /// Returns whether a newly fetched signature belongs to the metadata `object`. It does if upstream still serves
     /// that metadata and the signature passes any configured keyring check.
-    async fn belongs_to(&self, signature: &Arc<Entry>, root: &Url, object: &ContentId) -> bool {
-        let Some(stored) = self.handles().store.lookup(root.key_hash()).await.unwrap_or_default() else { return true };
-        let fetch = FetchRequest::new(self.handles().options.repos.resolve(root), classify(root).expected_content());
+    async fn belongs_to(&self, signature: &Arc<Entry>, top_level: &Url, object: &ContentId) -> bool {
+        let Some(stored) = self.services().store.lookup(top_level.key_hash()).await.unwrap_or_default() else {
+            return true;
+        };
+        let fetch =
+            FetchRequest::new(self.services().options.repos.resolve(top_level), classify(top_level).expected_content());
         let fetch = FetchRequest { cached: Some(stored.clone()), force_revalidate: true, ..fetch };
         let is_current = match self.fetch(fetch).await.0 {
             FetchOutcome::Revalidated => stored.object.0 == *object,
             FetchOutcome::Replaced(new) => new.object.0 == *object,
             _ => false,
         };
-        let Some(keyring) = self.handles().options.keyring(root).filter(|_| is_current) else { return is_current };
-        match content(&self.handles().store, signature).await {
-            Ok(bytes) => self.check(keyring, &stored, Some(bytes)).await.is_ok(),
+        let Some(keyring) = self.services().options.keyring_for(top_level).filter(|_| is_current) else {
+            return is_current;
+        };
+        match read_content(&self.services().store, signature).await {
+            Ok(bytes) => self.verify_signature(keyring, &stored, Some(bytes)).await.is_ok(),
             Err(_) => false,
         }
     }
 
     /// Returns the key of the current root's signature, if this is the URL of one.
     pub(crate) fn current_signature_key(&self, url: &Url) -> Option<KeyHash> {
-        let root = self.handles().options.generations.current_root(&Signature::root_of(url)?)?;
-        Some(signature_key(&root))
+        let top_level = self.services().options.generations.current_top_level(&Signature::top_level_of(url)?)?;
+        Some(signature_key(&top_level))
     }
 }
 
 /// Reads cached top-level metadata or a signature into memory.
-pub(super) async fn content(store: &Store, entry: &Arc<Entry>) -> Result<Vec<u8>, Fault> {
+pub(super) async fn read_content(store: &Store, entry: &Arc<Entry>) -> Result<Vec<u8>, Fault> {
     let blob = store.open_blob(entry).await?;
     let read =
         move || root::bytes_of(blob.reader()).map_err(|error| Fault::disk("top-level repository metadata", &error));
-    blocking("read a root", read).await
+    run_blocking("read a root", read).await
 }
 
-fn storage_key(root: &Arc<Entry>) -> KeyHash {
-    signature_key(&root.object.0)
+fn storage_key(top_level: &Arc<Entry>) -> KeyHash {
+    signature_key(&top_level.object.0)
 }
 
 fn signature_key(object: &ContentId) -> KeyHash {

@@ -16,17 +16,17 @@ use crate::content::{KeyHash, Url};
 use crate::family::{self, Listing, classify};
 use crate::fault::{Cause, Fault};
 use crate::fetch::{
-    Download, FetchOutcome, FetchRequest, HoldBackReason, MetadataSource, NewDownload, NextRoot, is_store_failure,
+    Download, FetchOutcome, FetchRequest, HoldBackReason, MetadataSource, NewDownload, NewTopLevel, is_store_failure,
     refresh_entry,
 };
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
-use crate::repository::metalink::Root;
+use crate::repository::metalink::RepomdVersions;
 use crate::repository::{ExpectedChecksum, ListedFile, root};
 use crate::store::{Entry, ObjectPlan, Store};
 
 /// How long a client waits for the new generation before it gets the old one. The switch continues in the background.
-const TIMEOUT: Duration = Duration::from_secs(4);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Maximum number of concurrent downloads for a new generation.
 const CONCURRENT_FILES_MAX: usize = 16;
@@ -37,17 +37,17 @@ const VERSIONS_MAX: usize = 3;
 impl Snapshots {
     /// Fetches the newest version that the metalink permits and that the cache or any mirror has. If there is none, the
     /// cached version is kept.
-    pub(super) async fn fetch_permitted(&self, fetch: FetchRequest, permitted: &Root) -> FetchOutcome {
+    pub(super) async fn fetch_permitted(&self, fetch: FetchRequest, permitted: &RepomdVersions) -> FetchOutcome {
         let mut lacking = None;
         for (digest, size) in permitted.versions().take(VERSIONS_MAX) {
             let expected = fetch.expected.clone().with_checksum(&ExpectedChecksum { digest, size });
-            if let Some(entry) = self.handles().find(&fetch.url, &expected).await {
+            if let Some(entry) = self.services().find_stored(&fetch.url, &expected).await {
                 if fetch.cached.as_ref().is_some_and(|cached| cached.object == entry.object) {
                     return FetchOutcome::Revalidated;
                 }
                 // The permitted version is already cached, possibly under another URL.
                 let url = &fetch.url;
-                let Some(linked) = self.handles().store.link(&entry, url.key_hash(), url.clone()).await else {
+                let Some(linked) = self.services().store.link(&entry, url.key_hash(), url.clone()).await else {
                     return FetchOutcome::Failed(Fault::internal(
                         "The cached file was removed while this request was being handled. Try again.",
                     ));
@@ -58,23 +58,23 @@ impl Snapshots {
             // Fetch by digest, because peers may have a different version under the same URL.
             let key = expected.key(&fetch.url);
             let fetched = match self.fetch_whole(FetchRequest { key, expected, ..fetch.clone() }).await {
-                FetchOutcome::Download(download) => {
+                FetchOutcome::Downloading(download) => {
                     // The file is small, so verify it completely before serving any of it.
-                    if let Some(entry) = download.stored().await {
-                        self.handles().store.link_url_and_digest(&entry).await;
-                        return FetchOutcome::Download(download);
+                    if let Some(entry) = download.wait_until_stored().await {
+                        self.services().store.link_url_and_digest(&entry).await;
+                        return FetchOutcome::Downloading(download);
                     }
                     if download.was_refused_by_store() {
-                        return FetchOutcome::Download(download);
+                        return FetchOutcome::Downloading(download);
                     }
                     FetchOutcome::Failed(Fault::internal("no mirror has the version that the metalink lists"))
                 }
                 FetchOutcome::Replaced(entry) => {
-                    self.handles().store.link_url_and_digest(&entry).await;
+                    self.services().store.link_url_and_digest(&entry).await;
                     return FetchOutcome::Replaced(entry);
                 }
                 // The mirror has a version of the permitted length, but this node cannot store it.
-                passed @ FetchOutcome::Unshared(_, StatusCode::OK) if self.handles().store.is_degraded() => {
+                passed @ FetchOutcome::Unshared(_, StatusCode::OK) if self.services().store.is_degraded() => {
                     return passed;
                 }
                 other => other,
@@ -93,29 +93,31 @@ impl Snapshots {
     /// that clients use.
     pub(super) async fn fetch_whole(&self, mut fetch: FetchRequest) -> FetchOutcome {
         let fetched = self.fetcher.fetch_now(&mut fetch).await;
-        let FetchOutcome::NextRoot(next) = &fetched else { return fetched };
-        let Some(next) = next.lock().take() else { return FetchOutcome::Older };
-        self.switch(&fetch, *next).await
+        let FetchOutcome::NewTopLevel(next) = &fetched else { return fetched };
+        let Some(next) = next.lock().take() else { return FetchOutcome::UpstreamOlder };
+        self.switch_generation(&fetch, *next).await
     }
 
     /// Downloads the top-level metadata `next` and switches to its generation.
-    async fn switch(&self, fetch: &FetchRequest, next: NextRoot) -> FetchOutcome {
-        let NextRoot { mut download, from, mut lease } = next;
+    async fn switch_generation(&self, fetch: &FetchRequest, next: NewTopLevel) -> FetchOutcome {
+        let NewTopLevel { mut download, from, mut lease } = next;
         // Use a temporary key so that the old version stays available. The new version is parsed once its generation is
         // cached.
         let key = KeyHash::of(format!("next {}", fetch.url).as_bytes());
         download.plan = ObjectPlan { key, digest: fetch.expected.digest().cloned(), ..download.plan };
         (download.options.hold_back, download.options.on_complete, download.options.throttle) = (false, None, None);
         // Another request may be switching to this generation already.
-        let (waiter, Some(leader)) = self.fetcher.enter_as(key, fetch) else { return FetchOutcome::Older };
+        let (waiter, Some(leader)) = self.fetcher.join_or_lead_as(key, fetch) else {
+            return FetchOutcome::UpstreamOlder;
+        };
         let (snapshots, old) = (self.clone(), fetch.clone());
-        let work = async move { leader.finish(snapshots.store_or_pass_on(&old, &from, download).await) };
-        let brought = tasks::alongside("fetch", Some(work.boxed()), waiter.unbounded());
+        let work = async move { leader.finish(snapshots.store_or_pass_through(&old, &from, download).await) };
+        let brought = tasks::run_alongside("fetch", Some(work.boxed()), waiter.wait_without_timeout());
         let fetched = match fetch.cached {
-            Some(_) => match tokio::time::timeout(TIMEOUT, brought).await {
+            Some(_) => match tokio::time::timeout(SWITCH_TIMEOUT, brought).await {
                 Ok(FetchOutcome::Failed(fault)) => FetchOutcome::Stale(fault),
                 Ok(fetched) => fetched,
-                Err(_) => FetchOutcome::Older,
+                Err(_) => FetchOutcome::UpstreamOlder,
             },
             None => brought.await,
         };
@@ -125,27 +127,27 @@ impl Snapshots {
 
     /// Switches to new top-level metadata. If the store cannot take it, clients get it unstored, because they would
     /// otherwise see no updates for as long as the disk is full.
-    async fn store_or_pass_on(
+    async fn store_or_pass_through(
         &self,
         fetch: &FetchRequest,
         from: &MetadataSource,
         download: NewDownload,
     ) -> FetchOutcome {
-        let (fault, unstored) = match self.fetcher.start(download) {
+        let (fault, unstored) = match self.fetcher.start_download(download) {
             Ok(download) => match self.fetch_generation(fetch, from, &download).await {
                 Ok(fetched) => return fetched,
                 Err(fault) => {
                     let is_refused = download.was_refused_by_store() || is_store_failure(&fault);
-                    (fault, is_refused.then_some(FetchOutcome::Download(download)))
+                    (fault, is_refused.then_some(FetchOutcome::Downloading(download)))
                 }
             },
             Err((fault, response)) => (fault, response.map(FetchOutcome::unshared)),
         };
         // A signature can be verified only for stored metadata.
-        match unstored.filter(|_| self.handles().options.keyring(&fetch.url).is_none()) {
+        match unstored.filter(|_| self.services().options.keyring_for(&fetch.url).is_none()) {
             Some(fetched) => {
                 // The checksums of the old generation do not apply to clients that have the new one.
-                self.handles().options.generations.forget(&fetch.url);
+                self.services().options.generations.remove_top_level(&fetch.url);
                 fetched
             }
             None => FetchOutcome::Failed(fault),
@@ -158,16 +160,18 @@ impl Snapshots {
         from: &MetadataSource,
         download: &Arc<Download>,
     ) -> Result<FetchOutcome, Fault> {
-        let entry =
-            download.stored().await.ok_or_else(|| Fault::internal("the new top-level metadata is incomplete"))?;
+        let entry = download
+            .wait_until_stored()
+            .await
+            .ok_or_else(|| Fault::internal("the new top-level metadata is incomplete"))?;
         let switched = match fetch.cached.as_ref().filter(|cached| cached.object == entry.object) {
             Some(cached) => {
-                refresh_entry(&self.handles().store, cached, &entry.head);
+                refresh_entry(&self.services().store, cached, &entry.head);
                 Ok(FetchOutcome::Revalidated)
             }
             None => self.switch_to(fetch, from, &entry).await,
         };
-        let _ = self.handles().store.remove(entry.key).await;
+        let _ = self.services().store.remove(entry.key).await;
         switched
     }
 
@@ -177,27 +181,29 @@ impl Snapshots {
         from: &MetadataSource,
         entry: &Arc<Entry>,
     ) -> Result<FetchOutcome, Fault> {
-        let (url, generations) = (&fetch.url, &self.handles().options.generations);
-        self.fetch_signed_root(fetch, from, entry).await?;
-        let place = root::locate(url).ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
-        let blob = self.handles().store.open_blob(entry).await?;
-        let read = tasks::blocking("read a root", move || root::read(place.kind, &root::bytes_of(blob.reader())?));
+        let (url, generations) = (&fetch.url, &self.services().options.generations);
+        self.fetch_signed_top_level(fetch, from, entry).await?;
+        let place = root::locate_top_level(url).ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
+        let blob = self.services().store.open_blob(entry).await?;
+        let read = tasks::run_blocking("read a root", move || {
+            root::parse_top_level(place.kind, &root::bytes_of(blob.reader())?)
+        });
         // Metadata that cannot be parsed is served without these checks.
         if let (Ok(Ok(listing)), Some(cached)) = (read.await, &fetch.cached) {
             // With several mirrors, one may lag indefinitely, so an older generation is never accepted.
             let outlasts = || fetch.sources.len() > 1 || self.fetcher.is_held_back(fetch, cached);
             if generations.is_older(url, &listing) && outlasts() {
                 tracing::info!(%url, "a mirror has an older generation");
-                return Ok(FetchOutcome::Older);
+                return Ok(FetchOutcome::UpstreamOlder);
             }
             if !self.fetch_required_files(fetch, from, cached, &listing).await {
-                return Ok(FetchOutcome::Older);
+                return Ok(FetchOutcome::UpstreamOlder);
             }
         }
         // The checksums in the new metadata must be known before any client receives it.
         self.fetcher.parse_metadata(url, entry).await;
         let gone = || Fault::internal("the new top-level metadata was removed from the cache during the update");
-        let linked = self.handles().store.link(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
+        let linked = self.services().store.link(entry, url.key_hash(), url.clone()).await.ok_or_else(gone)?;
         Ok(FetchOutcome::Replaced(linked))
     }
 
@@ -210,16 +216,16 @@ impl Snapshots {
         cached: &Entry,
         next: &Listing,
     ) -> bool {
-        let (url, held_back) = (&fetch.url, &self.handles().held_back);
+        let (url, held_back) = (&fetch.url, &self.services().held_back);
         let mut in_use = Vec::new();
-        for (old, new) in self.handles().options.generations.parts(url, next) {
-            if is_in_use(&self.handles().store, &old).await {
+        for (old, new) in self.services().options.generations.files_of_next_generation(url, next) {
+            if is_in_use(&self.services().store, &old).await {
                 in_use.push(new);
             }
         }
         let bringing = in_use.into_iter().map(|new| async move {
             let is_list = next.digests().any(|digest| *digest == new.checksum.digest);
-            let limit = if is_list { HoldBackReason::Unfinished } else { HoldBackReason::Optional }.limit();
+            let limit = if is_list { HoldBackReason::Unfinished } else { HoldBackReason::Optional }.time_limit();
             let fetched = tokio::time::timeout(limit, self.fetch_required_file(&new, next.by_hash, from)).await;
             (new, is_list, fetched)
         });
@@ -237,7 +243,7 @@ impl Snapshots {
                     } else {
                         Timestamp::default()
                     };
-                    held_back.should_hold_back(fetch.key, hold_back_reason, since, self.handles().clock.now())
+                    held_back.should_hold_back(fetch.key, hold_back_reason, since, self.services().clock.now())
                 }
                 // The download has already used up the hold-back time.
                 Err(_) => false,
@@ -250,7 +256,7 @@ impl Snapshots {
             lacks_any = true;
         }
         if !lacks_any {
-            held_back.clear(fetch.key, HoldBackReason::Lacking);
+            held_back.clear(fetch.key, HoldBackReason::MissingFiles);
             held_back.clear(fetch.key, HoldBackReason::Optional);
         }
         true
@@ -267,31 +273,31 @@ impl Snapshots {
         let expected = classify(&listed.url).expected_content().with_checksum(&listed.checksum);
         // A peer that has the top-level metadata also has this file, even if the catalogue does not show that yet.
         if let (MetadataSource::Peer(peer), Some(key)) = (from, listed.checksum.digest.content_key()) {
-            fetcher.copy(key, *peer).await;
+            fetcher.copy_from_peer(key, *peer).await;
         }
-        if fetcher.handles().find(&listed.url, &expected).await.is_some() {
+        if fetcher.services().find_stored(&listed.url, &expected).await.is_some() {
             return Ok(());
         }
-        let mut named = self.handles().options.repos.resolve(&listed.url);
-        if let Some(hashed) = by_hash(listed).filter(|_| is_by_hash) {
+        let mut named = self.services().options.repos.resolve(&listed.url);
+        if let Some(hashed) = by_hash_url(listed).filter(|_| is_by_hash) {
             // A mirror that is synchronising may have old content under the file name, but never under the `by-hash`
             // URL.
-            named.sources.splice(0..0, self.handles().options.repos.resolve(&hashed).sources);
+            named.sources.splice(0..0, self.services().options.repos.resolve(&hashed).sources);
         }
         let hold_back_reason = match fetcher.fetch(FetchRequest::new(named, expected.clone())).await.0 {
-            FetchOutcome::Download(download) => {
-                download.completed().await;
+            FetchOutcome::Downloading(download) => {
+                download.wait_for_completion().await;
                 if download.was_refused_by_store() {
                     return Ok(());
                 }
                 HoldBackReason::Unfinished
             }
             // Upstream has the file, and clients will get it unstored.
-            FetchOutcome::Unshared(_, StatusCode::OK) if self.handles().store.is_degraded() => return Ok(()),
-            FetchOutcome::Small(_) | FetchOutcome::Unshared(..) => HoldBackReason::Lacking,
+            FetchOutcome::Unshared(_, StatusCode::OK) if self.services().store.is_degraded() => return Ok(()),
+            FetchOutcome::SmallResponse(_) | FetchOutcome::Unshared(..) => HoldBackReason::MissingFiles,
             _ => HoldBackReason::Unfinished,
         };
-        fetcher.handles().find(&listed.url, &expected).await.map(|_| ()).ok_or(hold_back_reason)
+        fetcher.services().find_stored(&listed.url, &expected).await.map(|_| ()).ok_or(hold_back_reason)
     }
 }
 
@@ -300,7 +306,7 @@ impl Snapshots {
 /// A requested file is cached under its URL or its `by-hash` URL, whereas a prefetched file is cached only under its
 /// digest. A file therefore stops being prefetched once no client has requested it in any remembered generation.
 async fn is_in_use(store: &Store, listed: &ListedFile) -> bool {
-    for url in [Some(&listed.url), by_hash(listed).as_ref()].into_iter().flatten() {
+    for url in [Some(&listed.url), by_hash_url(listed).as_ref()].into_iter().flatten() {
         let entry = store.lookup(url.key_hash()).await.unwrap_or_default();
         if entry.is_some_and(|entry| entry.digest.as_ref() == Some(&listed.checksum.digest)) {
             return true;
@@ -310,7 +316,7 @@ async fn is_in_use(store: &Store, listed: &ListedFile) -> bool {
 }
 
 /// Returns the `by-hash` URL of a file on a Debian mirror.
-fn by_hash(listed: &ListedFile) -> Option<Url> {
+fn by_hash_url(listed: &ListedFile) -> Option<Url> {
     Url::parse(&family::by_hash(listed.url.as_str(), &listed.checksum.digest)).ok()
 }
 
@@ -322,7 +328,7 @@ fn is_missing_upstream(fetched: &FetchOutcome) -> bool {
             fault.cause,
             NameNotFound { .. } | Refused { .. } | NoConnection { .. } | Tls { .. } | NoResponse { .. }
         ),
-        FetchOutcome::Small(_) | FetchOutcome::Unshared(..) => true,
+        FetchOutcome::SmallResponse(_) | FetchOutcome::Unshared(..) => true,
         _ => false,
     }
 }

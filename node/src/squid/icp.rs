@@ -9,15 +9,15 @@
 //! amplify traffic.
 
 /// Maximum size of an ICP datagram, in bytes (RFC 2186 section 2).
-pub const LEN_MAX: usize = 16 * 1024;
+pub const DATAGRAM_MAX: usize = 16 * 1024;
 
 const HEADER_LEN: usize = 20;
-const VERSION: u8 = 2;
-const QUERY: u8 = 1;
+const ICP_VERSION: u8 = 2;
+const QUERY_OPCODE: u8 = 1;
 
 /// An ICP query about whether a URL is cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Query<'a> {
+pub struct IcpQuery<'a> {
     /// The request number, which the sender uses to match the response to its query.
     pub number: u32,
     /// The URL exactly as received. It has not been validated.
@@ -26,7 +26,7 @@ pub struct Query<'a> {
 
 /// The result that an ICP response reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum IcpResponse {
     /// The URL can be served from within the site, without contacting upstream.
     Hit,
     /// The URL is not cached, but the sender can still request it from this node.
@@ -42,7 +42,7 @@ pub enum Verdict {
 /// The reason why a datagram is dropped without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DropReason {
-    /// The datagram is longer than [`LEN_MAX`].
+    /// The datagram is longer than [`DATAGRAM_MAX`].
     TooLong,
     /// The datagram uses an ICP version other than 2.
     Version,
@@ -52,7 +52,7 @@ pub enum DropReason {
     Malformed,
 }
 
-impl Verdict {
+impl IcpResponse {
     pub const ALL: [Self; 5] = [Self::Hit, Self::Miss, Self::MissNoFetch, Self::Error, Self::Denied];
 
     /// Returns the ICP opcode for this result (RFC 2186 section 2).
@@ -96,16 +96,16 @@ impl DropReason {
 ///
 /// # Errors
 /// Fails if the datagram is not a valid query. The caller must not respond to it.
-pub fn parse(datagram: &[u8]) -> Result<Query<'_>, DropReason> {
-    if datagram.len() > LEN_MAX {
+pub fn parse_query(datagram: &[u8]) -> Result<IcpQuery<'_>, DropReason> {
+    if datagram.len() > DATAGRAM_MAX {
         return Err(DropReason::TooLong);
     }
     let (header, payload) = datagram.split_at_checked(HEADER_LEN).ok_or(DropReason::Malformed)?;
     let &[opcode, version, long, short, a, b, c, d, ..] = header else { return Err(DropReason::Malformed) };
-    if version != VERSION {
+    if version != ICP_VERSION {
         return Err(DropReason::Version);
     }
-    if opcode != QUERY {
+    if opcode != QUERY_OPCODE {
         return Err(DropReason::Opcode);
     }
     if usize::from(u16::from_be_bytes([long, short])) != datagram.len() {
@@ -113,26 +113,26 @@ pub fn parse(datagram: &[u8]) -> Result<Query<'_>, DropReason> {
     }
     let text = payload.get(4..).and_then(|text| text.strip_suffix(b"\0")).ok_or(DropReason::Malformed)?;
     match std::str::from_utf8(text) {
-        Ok(url) if !url.contains('\0') => Ok(Query { number: u32::from_be_bytes([a, b, c, d]), url }),
+        Ok(url) if !url.contains('\0') => Ok(IcpQuery { number: u32::from_be_bytes([a, b, c, d]), url }),
         _ => Err(DropReason::Malformed),
     }
 }
 
 /// Encodes the response to `query`.
-pub fn encode_response(query: &Query<'_>, verdict: Verdict) -> Vec<u8> {
-    datagram(verdict.opcode(), query.number, &[], query.url)
+pub fn encode_response(query: &IcpQuery<'_>, verdict: IcpResponse) -> Vec<u8> {
+    encode_datagram(verdict.opcode(), query.number, &[], query.url)
 }
 
 /// Encodes a query. Only tests use this.
-pub fn encode_query(query: &Query<'_>) -> Vec<u8> {
-    datagram(QUERY, query.number, &[0; 4], query.url)
+pub fn encode_query(query: &IcpQuery<'_>) -> Vec<u8> {
+    encode_datagram(QUERY_OPCODE, query.number, &[0; 4], query.url)
 }
 
 /// Encodes an ICP message. The options and sender address are zero, because the receiver sees the UDP source address.
-fn datagram(opcode: u8, number: u32, before: &[u8], url: &str) -> Vec<u8> {
+fn encode_datagram(opcode: u8, number: u32, before: &[u8], url: &str) -> Vec<u8> {
     let len = HEADER_LEN + before.len() + url.len() + 1;
     let mut datagram = Vec::with_capacity(len);
-    datagram.extend([opcode, VERSION]);
+    datagram.extend([opcode, ICP_VERSION]);
     // The length fits in 16 bits, because a response is shorter than the query that it replies to.
     datagram.extend(u16::try_from(len).unwrap_or(u16::MAX).to_be_bytes());
     datagram.extend(number.to_be_bytes());
@@ -151,7 +151,7 @@ mod tests {
     const URL: &str = "http://example.org/a.rpm";
 
     fn query() -> Vec<u8> {
-        encode_query(&Query { number: 0x0102_0304, url: URL })
+        encode_query(&IcpQuery { number: 0x0102_0304, url: URL })
     }
 
     /// Squid's queries include a requester address and option flags, both of which the node ignores.
@@ -159,15 +159,15 @@ mod tests {
     fn query_from_squid_is_parsed_and_its_response_encoded() {
         let mut bytes = b"\x01\x02\x00\x2c\x00\x00\x00\x07\x40\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00".to_vec();
         bytes.extend(b"\xc0\x00\x02\x01http://example.org/\0");
-        assert_eq!(parse(&bytes), Ok(Query { number: 7, url: "http://example.org/" }));
-        let answered = encode_response(&parse(&bytes).unwrap(), Verdict::Hit);
+        assert_eq!(parse_query(&bytes), Ok(IcpQuery { number: 7, url: "http://example.org/" }));
+        let answered = encode_response(&parse_query(&bytes).unwrap(), IcpResponse::Hit);
         let expected = b"\x02\x02\x00\x28\x00\x00\x00\x07\0\0\0\0\0\0\0\0\0\0\0\0http://example.org/\0";
         assert_eq!(answered, expected);
     }
 
     #[test]
     fn datagram_that_is_not_a_valid_query_is_rejected() {
-        assert_eq!(parse(&query()), Ok(Query { number: 0x0102_0304, url: URL }));
+        assert_eq!(parse_query(&query()), Ok(IcpQuery { number: 0x0102_0304, url: URL }));
         let changed = |at: usize, byte: u8| {
             let mut bytes = query();
             bytes[at] = byte;
@@ -187,41 +187,44 @@ mod tests {
             (changed(30, 0), DropReason::Malformed),
             (changed(30, 0xff), DropReason::Malformed),
             (longer, DropReason::Malformed),
-            (vec![1; LEN_MAX + 1], DropReason::TooLong),
+            (vec![1; DATAGRAM_MAX + 1], DropReason::TooLong),
         ] {
-            assert_eq!(parse(&bytes), Err(why), "{bytes:02x?}");
+            assert_eq!(parse_query(&bytes), Err(why), "{bytes:02x?}");
         }
-        let long = "a".repeat(LEN_MAX - HEADER_LEN - 5);
-        assert!(parse(&encode_query(&Query { number: 1, url: &long })).is_ok());
-        assert_eq!(parse(&encode_query(&Query { number: 1, url: &format!("{long}a") })), Err(DropReason::TooLong));
+        let long = "a".repeat(DATAGRAM_MAX - HEADER_LEN - 5);
+        assert!(parse_query(&encode_query(&IcpQuery { number: 1, url: &long })).is_ok());
+        assert_eq!(
+            parse_query(&encode_query(&IcpQuery { number: 1, url: &format!("{long}a") })),
+            Err(DropReason::TooLong)
+        );
     }
 
     proptest! {
         #[test]
         fn response_is_shorter_than_query_and_never_parses_as_one(number: u32, url in "[ -~]{0,80}") {
-            let encoded = encode_query(&Query { number, url: &url });
-            let query = parse(&encoded).unwrap();
+            let encoded = encode_query(&IcpQuery { number, url: &url });
+            let query = parse_query(&encoded).unwrap();
             prop_assert_eq!((query.number, query.url), (number, &*url));
-            for verdict in Verdict::ALL {
+            for verdict in IcpResponse::ALL {
                 let answered = encode_response(&query, verdict);
                 prop_assert!(answered.len() < encoded.len());
                 prop_assert_eq!(answered[0], verdict.opcode());
                 prop_assert_eq!(usize::from(u16::from_be_bytes([answered[2], answered[3]])), answered.len());
                 prop_assert_eq!(&answered[4..8], &number.to_be_bytes());
-                prop_assert_eq!(parse(&answered), Err(DropReason::Opcode));
+                prop_assert_eq!(parse_query(&answered), Err(DropReason::Opcode));
             }
         }
 
         #[test]
         fn no_datagram_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = parse(&bytes);
+            let _ = parse_query(&bytes);
         }
 
         #[test]
         fn corrupt_query_is_rejected_or_keeps_its_url_length(at in 0usize..49, byte: u8) {
             let mut bytes = query();
             bytes[at] = byte;
-            if let Ok(query) = parse(&bytes) {
+            if let Ok(query) = parse_query(&bytes) {
                 prop_assert!(query.url.len() == URL.len());
             }
         }

@@ -12,14 +12,14 @@
 use std::net::IpAddr;
 
 /// Maximum line length in bytes. Squid never sends lines this long.
-pub const LEN_MAX: usize = 32 * 1024;
+pub const LINE_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum number of digits in a channel number.
 const CHANNEL_MAX: usize = 20;
 
 /// A parsed request from Squid to a helper program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Line<'a> {
+pub struct HelperLine<'a> {
     pub channel: Option<&'a str>,
     pub url: &'a str,
     /// The address of Squid's client, if the line includes it.
@@ -41,15 +41,15 @@ pub enum HelperResponse<'a> {
     StoreId(&'a str),
 }
 
-/// Splits a byte stream into lines of at most `LEN_MAX` bytes.
+/// Splits a byte stream into lines of at most `LINE_BYTES_MAX` bytes.
 #[derive(Debug, Default)]
 pub struct LineSplitter {
     begun: Vec<u8>,
-    /// Whether the current line has exceeded `LEN_MAX`, so that the rest of it is being discarded.
+    /// Whether the current line has exceeded `LINE_BYTES_MAX`, so that the rest of it is being discarded.
     skipping: bool,
 }
 
-/// A line without its terminator. An overlong line is truncated to `LEN_MAX` bytes.
+/// A line without its terminator. An overlong line is truncated to `LINE_BYTES_MAX` bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SplitLine<'a> {
     Whole(&'a [u8]),
@@ -60,26 +60,26 @@ impl LineSplitter {
     /// Processes the next chunk of input and calls `each` for every line that it completes.
     pub fn push(&mut self, mut bytes: &[u8], mut each: impl FnMut(SplitLine<'_>)) {
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
-            self.keep(&bytes[..end]);
+            self.buffer_partial_line(&bytes[..end]);
             bytes = &bytes[end + 1..];
             let line = self.begun.strip_suffix(b"\r").unwrap_or(&self.begun);
             each(if self.skipping { SplitLine::TooLong(line) } else { SplitLine::Whole(line) });
             self.begun.clear();
             self.skipping = false;
         }
-        self.keep(bytes);
+        self.buffer_partial_line(bytes);
     }
 
-    fn keep(&mut self, bytes: &[u8]) {
-        let room = LEN_MAX - self.begun.len();
+    fn buffer_partial_line(&mut self, bytes: &[u8]) {
+        let room = LINE_BYTES_MAX - self.begun.len();
         self.begun.extend(&bytes[..bytes.len().min(room)]);
         self.skipping |= bytes.len() > room;
     }
 }
 
-impl<'a> Line<'a> {
+impl<'a> HelperLine<'a> {
     /// Parses a request line without validating the URL. Returns `None` if the line is not UTF-8 or has no URL field.
-    pub fn read(line: &'a [u8]) -> Option<Self> {
+    pub fn parse(line: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let mut words = text.split(' ').filter(|word| !word.is_empty()).peekable();
         let channel = words.next_if(|word| is_channel(word));
@@ -91,7 +91,7 @@ impl<'a> Line<'a> {
 }
 
 /// Returns the channel number at the start of a line, even if the rest of the line is invalid.
-pub fn channel(line: &[u8]) -> Option<&str> {
+pub fn channel_id(line: &[u8]) -> Option<&str> {
     let word = line.split(|byte| *byte == b' ').next()?;
     std::str::from_utf8(word).ok().filter(|word| is_channel(word))
 }
@@ -101,21 +101,21 @@ fn is_channel(word: &str) -> bool {
 }
 
 /// Appends a response line to `out`.
-pub fn write(out: &mut Vec<u8>, channel: Option<&str>, reply: HelperResponse<'_>) {
+pub fn write_response(out: &mut Vec<u8>, channel: Option<&str>, reply: HelperResponse<'_>) {
     if let Some(channel) = channel {
         out.extend(channel.as_bytes());
         out.push(b' ');
     }
     match reply {
         HelperResponse::Unchanged => out.extend(b"ERR"),
-        HelperResponse::Rewrite(url) => quoted(out, "OK rewrite-url", url),
-        HelperResponse::Redirect(url) => quoted(out, "OK status=302 url", url),
-        HelperResponse::StoreId(id) => quoted(out, "OK store-id", id),
+        HelperResponse::Rewrite(url) => write_quoted(out, "OK rewrite-url", url),
+        HelperResponse::Redirect(url) => write_quoted(out, "OK status=302 url", url),
+        HelperResponse::StoreId(id) => write_quoted(out, "OK store-id", id),
     }
     out.push(b'\n');
 }
 
-fn quoted(out: &mut Vec<u8>, key: &str, value: &str) {
+fn write_quoted(out: &mut Vec<u8>, key: &str, value: &str) {
     out.extend(key.as_bytes());
     out.extend(b"=\"");
     for byte in value.bytes() {
@@ -135,9 +135,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn answer(channel: Option<&str>, reply: HelperResponse<'_>) -> String {
+    fn response_line(channel: Option<&str>, reply: HelperResponse<'_>) -> String {
         let mut out = Vec::new();
-        write(&mut out, channel, reply);
+        write_response(&mut out, channel, reply);
         String::from_utf8(out).unwrap()
     }
 
@@ -170,30 +170,37 @@ mod tests {
             ("http://example.org/ - - myport=1", None, "http://example.org/", None, None),
             ("12  http://example.org/", Some("12"), "http://example.org/", None, None),
         ] {
-            assert_eq!(Line::read(line.as_bytes()), Some(Line { channel, url, client: address, method }), "{line}");
+            assert_eq!(
+                HelperLine::parse(line.as_bytes()),
+                Some(HelperLine { channel, url, client: address, method }),
+                "{line}"
+            );
         }
         for line in ["", " ", "12", "12 "] {
-            assert_eq!(Line::read(line.as_bytes()), None, "{line:?}");
+            assert_eq!(HelperLine::parse(line.as_bytes()), None, "{line:?}");
         }
-        assert_eq!(Line::read(b"1 http://example.org/\xff"), None);
-        assert_eq!(channel(b"1 http://example.org/\xff"), Some("1"));
-        assert_eq!(channel(b"http://example.org/ 1"), None);
-        assert_eq!(channel(b"123456789012345678901 x"), None);
+        assert_eq!(HelperLine::parse(b"1 http://example.org/\xff"), None);
+        assert_eq!(channel_id(b"1 http://example.org/\xff"), Some("1"));
+        assert_eq!(channel_id(b"http://example.org/ 1"), None);
+        assert_eq!(channel_id(b"123456789012345678901 x"), None);
     }
 
     #[test]
     fn responses_are_quoted_and_keep_percent_escapes() {
-        assert_eq!(answer(None, HelperResponse::Unchanged), "ERR\n");
+        assert_eq!(response_line(None, HelperResponse::Unchanged), "ERR\n");
         assert_eq!(
-            answer(Some("3"), HelperResponse::Rewrite("http://a/%2b\"\\\n")),
+            response_line(Some("3"), HelperResponse::Rewrite("http://a/%2b\"\\\n")),
             "3 OK rewrite-url=\"http://a/%2b\\\"\\\\\"\n"
         );
-        assert_eq!(answer(Some("3"), HelperResponse::Redirect("http://a/")), "3 OK status=302 url=\"http://a/\"\n");
-        assert_eq!(answer(None, HelperResponse::StoreId("http://a/")), "OK store-id=\"http://a/\"\n");
+        assert_eq!(
+            response_line(Some("3"), HelperResponse::Redirect("http://a/")),
+            "3 OK status=302 url=\"http://a/\"\n"
+        );
+        assert_eq!(response_line(None, HelperResponse::StoreId("http://a/")), "OK store-id=\"http://a/\"\n");
     }
 
     /// Feeds `pieces` to a `LineSplitter` and returns each line with a flag that is false if it was truncated.
-    fn cut(pieces: &[&[u8]]) -> Vec<(bool, Vec<u8>)> {
+    fn split_lines(pieces: &[&[u8]]) -> Vec<(bool, Vec<u8>)> {
         let (mut splitter, mut lines) = (LineSplitter::default(), Vec::new());
         for piece in pieces {
             splitter.push(piece, |line| {
@@ -208,13 +215,13 @@ mod tests {
 
     #[test]
     fn overlong_line_is_truncated_without_affecting_others() {
-        let long = vec![b'x'; LEN_MAX + 1];
-        let lines = cut(&[b"1 a\r\n2 ", &long, &long, b"\n3 c\n4"]);
+        let long = vec![b'x'; LINE_BYTES_MAX + 1];
+        let lines = split_lines(&[b"1 a\r\n2 ", &long, &long, b"\n3 c\n4"]);
         assert_eq!(lines.len(), 3);
         assert_eq!((&lines[0], &lines[2]), (&(true, b"1 a".to_vec()), &(true, b"3 c".to_vec())));
-        assert!(!lines[1].0 && lines[1].1.len() == LEN_MAX && channel(&lines[1].1) == Some("2"));
-        let most = [&long[..LEN_MAX], b"\n"].concat();
-        assert_eq!(cut(&[&most]), [(true, long[..LEN_MAX].to_vec())]);
+        assert!(!lines[1].0 && lines[1].1.len() == LINE_BYTES_MAX && channel_id(&lines[1].1) == Some("2"));
+        let most = [&long[..LINE_BYTES_MAX], b"\n"].concat();
+        assert_eq!(split_lines(&[&most]), [(true, long[..LINE_BYTES_MAX].to_vec())]);
     }
 
     proptest! {
@@ -222,18 +229,18 @@ mod tests {
         fn lines_are_independent_of_chunk_boundaries(text in "[a\n\r ]{0,60}", at in 0usize..60) {
             let bytes = text.as_bytes();
             let at = at.min(bytes.len());
-            prop_assert_eq!(cut(&[bytes]), cut(&[&bytes[..at], &bytes[at..]]));
+            prop_assert_eq!(split_lines(&[bytes]), split_lines(&[&bytes[..at], &bytes[at..]]));
         }
 
         #[test]
         fn no_line_panics(line in prop::collection::vec(any::<u8>(), 0..100)) {
-            let _ = (Line::read(&line), channel(&line));
+            let _ = (HelperLine::parse(&line), channel_id(&line));
         }
 
         /// Decodes the value as Squid does, where a backslash escapes the next character.
         #[test]
         fn quoted_value_round_trips_through_squid_unescaping(value in "[!-~]{0,40}") {
-            let line = answer(Some("5"), HelperResponse::StoreId(&value));
+            let line = response_line(Some("5"), HelperResponse::StoreId(&value));
             let text = line.strip_prefix("5 OK store-id=\"").unwrap().strip_suffix("\"\n").unwrap();
             let (mut read, mut letters) = (String::new(), text.chars());
             while let Some(letter) = letters.next() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, watch};
 
-use super::icp::{self, Verdict};
+use super::icp::{self, IcpResponse};
 use super::socket::{BUFFER_BYTES as READ_BYTES, QuerySender, ReplySocket};
 use crate::config::{self, OtherContent};
 use crate::content::Url;
@@ -19,18 +19,18 @@ use crate::proxy::Proxy;
 use crate::repository::KnownRepositories;
 use crate::telemetry::Telemetry;
 
-/// Maximum number of concurrent lookups. Further queries immediately get `Verdict::MissNoFetch`.
+/// Maximum number of concurrent lookups. Further queries immediately get `IcpResponse::MissNoFetch`.
 const LOOKUPS_MAX: usize = 256;
 
 /// Timeout for a lookup, after which it counts as a miss. Squid waits about two seconds at most, and its client waits
 /// too.
-const TIMEOUT: Duration = Duration::from_millis(200);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The socket buffer size for datagrams that are waiting to be processed, in bytes.
 const BUFFER_BYTES: usize = 1 << 20;
 
 /// The ICP server, which tells Squid whether the site has a URL cached.
-pub struct Responder {
+pub struct IcpResponder {
     pub proxy: Proxy,
     pub repos: Arc<KnownRepositories>,
     pub clients: config::Clients,
@@ -51,7 +51,7 @@ pub fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket)
 }
 
-impl Responder {
+impl IcpResponder {
     /// Responds to queries until `stop` becomes true.
     pub async fn serve(self: Arc<Self>, socket: UdpSocket, mut stop: watch::Receiver<bool>) {
         let socket = match ReplySocket::new(socket) {
@@ -68,7 +68,7 @@ impl Responder {
             };
             match received {
                 Ok((requester, datagrams)) => {
-                    datagrams.for_each(|datagram| self.received(&socket, &lookups, datagram, requester));
+                    datagrams.for_each(|datagram| self.handle_datagram(&socket, &lookups, datagram, requester));
                 }
                 Err(error) => {
                     // A rejected response shows up as a socket error. Pause briefly so that a broken socket cannot
@@ -80,47 +80,47 @@ impl Responder {
         }
     }
 
-    fn received(
+    fn handle_datagram(
         self: &Arc<Self>,
         socket: &Arc<ReplySocket>,
         lookups: &Arc<Semaphore>,
         datagram: &[u8],
         requester: QuerySender,
     ) {
-        let query = match icp::parse(datagram) {
+        let query = match icp::parse_query(datagram) {
             Ok(query) => query,
-            Err(why) => return self.telemetry.icp_refused(why.label()),
+            Err(why) => return self.telemetry.count_icp_refusal(why.label()),
         };
         let address = requester.address.ip().to_canonical();
         let permitted = self.clients.permits(address);
         let url = Url::parse(query.url);
         let (url, permit) = match (permitted, url, lookups.clone().try_acquire_owned()) {
-            (false, ..) => return self.send_response(socket, &query, Verdict::Denied, requester),
-            (_, Err(_), _) => return self.send_response(socket, &query, Verdict::Error, requester),
-            (.., Err(_)) => return self.send_response(socket, &query, Verdict::MissNoFetch, requester),
+            (false, ..) => return self.send_response(socket, &query, IcpResponse::Denied, requester),
+            (_, Err(_), _) => return self.send_response(socket, &query, IcpResponse::Error, requester),
+            (.., Err(_)) => return self.send_response(socket, &query, IcpResponse::MissNoFetch, requester),
             (_, Ok(url), Ok(permit)) => (url, permit),
         };
         let (responder, socket, number, text) = (self.clone(), socket.clone(), query.number, query.url.to_owned());
         tasks::spawn("icp", async move {
-            let verdict = responder.verdict(&url).await;
-            responder.send_response(&socket, &icp::Query { number, url: &text }, verdict, requester);
+            let verdict = responder.response_for(&url).await;
+            responder.send_response(&socket, &icp::IcpQuery { number, url: &text }, verdict, requester);
             drop(permit);
         });
     }
 
-    async fn verdict(&self, url: &Url) -> Verdict {
+    async fn response_for(&self, url: &Url) -> IcpResponse {
         let key = self.repos.resolve(url).key;
         let is_kept = classify(&key).class.is_repository_content() || self.other == OtherContent::Rfc9111;
-        let has = async { tokio::time::timeout(TIMEOUT, self.proxy.has(&key)).await.unwrap_or(false) };
+        let has = async { tokio::time::timeout(LOOKUP_TIMEOUT, self.proxy.has_object(&key)).await.unwrap_or(false) };
         match is_kept && has.await {
-            true => Verdict::Hit,
-            false if is_kept && !(self.is_draining)() => Verdict::Miss,
-            false => Verdict::MissNoFetch,
+            true => IcpResponse::Hit,
+            false if is_kept && !(self.is_draining)() => IcpResponse::Miss,
+            false => IcpResponse::MissNoFetch,
         }
     }
 
-    fn send_response(&self, socket: &ReplySocket, query: &icp::Query<'_>, verdict: Verdict, to: QuerySender) {
-        self.telemetry.icp_responded(verdict.label());
+    fn send_response(&self, socket: &ReplySocket, query: &icp::IcpQuery<'_>, verdict: IcpResponse, to: QuerySender) {
+        self.telemetry.count_icp_response(verdict.label());
         socket.respond(to, &icp::encode_response(query, verdict));
     }
 }

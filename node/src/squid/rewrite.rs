@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use quick_cache::sync::Cache;
 
-use super::lines::Line;
+use super::lines::HelperLine;
 use crate::content::Url;
 use crate::family::classify;
 
@@ -14,35 +14,35 @@ const CLIENTS_MAX: usize = 16 * 1024;
 
 /// The nodes that are currently available for requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Nodes(Vec<Node>);
+pub struct RewriteTargets(Vec<RewriteTarget>);
 
 /// A node and the address at which clients reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
+pub struct RewriteTarget {
     /// The node's permanent ID.
     pub id: String,
     /// The node's address as `HOST:PORT`.
     pub address: String,
 }
 
-impl Nodes {
-    pub fn new(nodes: Vec<Node>) -> Self {
+impl RewriteTargets {
+    pub fn new(nodes: Vec<RewriteTarget>) -> Self {
         Self(nodes)
     }
 
     /// Returns the equivalent URL on a node if the request is for a package or metadata, and otherwise `None`.
-    pub fn rewritten(&self, line: &Line<'_>) -> Option<String> {
+    pub fn rewrite_url(&self, line: &HelperLine<'_>) -> Option<String> {
         let reads = line.method.is_none_or(|method| method == "GET" || method == "HEAD");
         // Leave HTTPS alone. When Squid decrypts TLS, it is already connected to the server and cannot use another one.
         let url = Url::parse(line.url).ok().filter(|url| reads && !url.is_https())?;
         // Rewriting a request that comes from a node or is already addressed to one would create a proxy loop.
-        if self.0.iter().any(|node| node.asks(line))
+        if self.0.iter().any(|node| node.is_requester(line))
             || self.has_address(&url)
             || !classify(&url).class.is_repository_content()
         {
             return None;
         }
-        let node = self.0.iter().max_by_key(|node| weight(node, &url))?;
+        let node = self.0.iter().max_by_key(|node| rendezvous_weight(node, &url))?;
         Some(mirror_path(&node.address, &url))
     }
 
@@ -64,7 +64,7 @@ impl Default for ProxiedClients {
 impl ProxiedClients {
     /// Returns whether the client reaches nodes through Squid. If this request is addressed to a node, the client is
     /// recorded first.
-    pub fn includes(&self, line: &Line<'_>, nodes: &Nodes) -> bool {
+    pub fn includes(&self, line: &HelperLine<'_>, nodes: &RewriteTargets) -> bool {
         let Some(client) = line.client else { return false };
         if Url::parse(line.url).is_ok_and(|url| nodes.has_address(&url)) {
             self.0.insert(client, ());
@@ -73,8 +73,8 @@ impl ProxiedClients {
     }
 }
 
-impl Node {
-    fn asks(&self, line: &Line<'_>) -> bool {
+impl RewriteTarget {
+    fn is_requester(&self, line: &HelperLine<'_>) -> bool {
         let own = self.address.parse::<SocketAddr>().map(|address| address.ip().to_canonical());
         line.client.is_some_and(|client| own == Ok(client.to_canonical()))
     }
@@ -82,7 +82,7 @@ impl Node {
 
 /// Returns the node's rendezvous hash for `url`. The highest value wins, so adding or removing a node does not move
 /// URLs between the other nodes.
-fn weight(node: &Node, url: &Url) -> [u8; 32] {
+fn rendezvous_weight(node: &RewriteTarget, url: &Url) -> [u8; 32] {
     let parts = [node.id.as_bytes(), b"\n", url.as_str().as_bytes()];
     *blake3::hash(&parts.concat()).as_bytes()
 }
@@ -100,13 +100,13 @@ mod tests {
     use crate::proxy::target::{Target, parse_target};
     use std::collections::BTreeSet;
 
-    fn nodes(addresses: &[&str]) -> Nodes {
-        let node = |address: &&str| Node { id: format!("id of {address}"), address: (*address).into() };
-        Nodes::new(addresses.iter().map(node).collect())
+    fn nodes(addresses: &[&str]) -> RewriteTargets {
+        let node = |address: &&str| RewriteTarget { id: format!("id of {address}"), address: (*address).into() };
+        RewriteTargets::new(addresses.iter().map(node).collect())
     }
 
-    fn rewritten(nodes: &Nodes, line: &str) -> Option<String> {
-        nodes.rewritten(&Line::read(line.as_bytes()).unwrap())
+    fn rewritten(nodes: &RewriteTargets, line: &str) -> Option<String> {
+        nodes.rewrite_url(&HelperLine::parse(line.as_bytes()).unwrap())
     }
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
             let expected = expected.map(|path| format!("http://192.0.2.1:3142{path}"));
             assert_eq!(rewritten(&node, line), expected, "{line}");
         }
-        assert_eq!(rewritten(&Nodes::default(), "http://example.org/a.rpm"), None);
+        assert_eq!(rewritten(&RewriteTargets::default(), "http://example.org/a.rpm"), None);
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
             ("http://example.org/a.rpm 192.0.2.8/- - GET", false),
             ("http://192.0.2.1:3142/example.org/a.rpm", false),
         ] {
-            assert_eq!(returned.includes(&Line::read(line.as_bytes()).unwrap(), &node), expected, "{line}");
+            assert_eq!(returned.includes(&HelperLine::parse(line.as_bytes()).unwrap(), &node), expected, "{line}");
         }
     }
 

@@ -13,7 +13,7 @@ use crate::telemetry::Status;
 /// Returns POSIX extended regular expressions for the URLs that package managers request. They apply to the
 /// percent-decoded path and query, and match what `classify` treats as repository content and almost nothing else.
 pub fn url_patterns() -> impl Iterator<Item = &'static str> {
-    Family::ALL.iter().flat_map(|family| family.patterns()).copied()
+    Family::ALL.iter().flat_map(|family| family.url_patterns()).copied()
 }
 
 /// The role that the nodes have in Squid's configuration.
@@ -58,7 +58,7 @@ pub struct SnippetOptions {
 /// A generated snippet, with the nodes and hosts that it refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Snippet {
-    pub nodes: Vec<Peer>,
+    pub nodes: Vec<CachePeer>,
     /// The hosts of the repositories in use.
     pub hosts: Vec<String>,
     pub text: String,
@@ -66,7 +66,7 @@ pub struct Snippet {
 
 /// A node as it appears in a `cache_peer` line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Peer {
+pub struct CachePeer {
     /// The peer's name in Squid. It stays the same for the node's lifetime, because Squid includes it in the CARP hash.
     pub peer_name: String,
     pub name: String,
@@ -80,9 +80,9 @@ pub struct Peer {
 pub fn snippet(status: &Status, options: SnippetOptions) -> Result<Snippet, String> {
     // Keep nodes that are temporarily unreachable in the list. Squid detects by itself when a peer is down.
     let serving = status.site.nodes.iter().filter(|node| node.state != "draining");
-    let mut nodes: Vec<Peer> = serving.filter_map(peer).collect();
+    let mut nodes: Vec<CachePeer> = serving.filter_map(cache_peer).collect();
     nodes.sort_by(|a, b| a.peer_name.cmp(&b.peer_name));
-    let hosts = hosts(status);
+    let hosts = repository_hosts(status);
     if nodes.is_empty() {
         return Err("no node is available because all nodes of the site are being drained".into());
     }
@@ -96,13 +96,13 @@ pub fn snippet(status: &Status, options: SnippetOptions) -> Result<Snippet, Stri
     Ok(Snippet { nodes, hosts, text })
 }
 
-fn peer(member: &crate::telemetry::status::Member) -> Option<Peer> {
+fn cache_peer(member: &crate::telemetry::status::Member) -> Option<CachePeer> {
     let address = member.address.parse().ok()?;
-    Some(Peer { peer_name: format!("imirror-{}", member.id), name: member.name.clone(), address })
+    Some(CachePeer { peer_name: format!("imirror-{}", member.id), name: member.name.clone(), address })
 }
 
 /// Returns the sorted host names of all known repositories.
-fn hosts(status: &Status) -> Vec<String> {
+fn repository_hosts(status: &Status) -> Vec<String> {
     let of_repo = |repo: &crate::telemetry::status::Repo| {
         let roots = repo.roots.iter().map(|root| root.url.clone());
         let all: Vec<String> = repo.upstreams.iter().cloned().chain(roots).chain(repo.metalink.clone()).collect();
@@ -115,7 +115,7 @@ fn hosts(status: &Status) -> Vec<String> {
 
 /// Generates the snippet for nodes in front of Squid: a dedicated port, and permission for the nodes to report client
 /// addresses.
-fn front_snippet(nodes: &[Peer], options: SnippetOptions) -> String {
+fn front_snippet(nodes: &[CachePeer], options: SnippetOptions) -> String {
     let (option, told, rule) = match options.client_address {
         ClientAddress::ProxyProtocol => (" require-proxy-header", "the PROXY protocol", "proxy_protocol_access"),
         ClientAddress::ForwardedFor => ("", "X-Forwarded-For", "follow_x_forwarded_for"),
@@ -143,12 +143,12 @@ fn front_snippet(nodes: &[Peer], options: SnippetOptions) -> String {
     )
 }
 
-fn addresses(nodes: &[Peer]) -> String {
+fn addresses(nodes: &[CachePeer]) -> String {
     let addresses: BTreeSet<IpAddr> = nodes.iter().map(|node| node.address.ip()).collect();
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
 }
 
-fn render(nodes: &[Peer], hosts: &[String], options: SnippetOptions) -> String {
+fn render(nodes: &[CachePeer], hosts: &[String], options: SnippetOptions) -> String {
     let mut text = String::new();
     let mut line = |words: &str| {
         text.push_str(words);
@@ -192,14 +192,14 @@ fn render(nodes: &[Peer], hosts: &[String], options: SnippetOptions) -> String {
     line("minimum_direct_rtt 0");
     line("minimum_direct_hops 0");
     for node in nodes {
-        for rule in rules(options.by) {
+        for rule in access_rules(options.by) {
             line(&format!("cache_peer_access {} {rule}", node.peer_name));
         }
     }
     if options.kind != Kind::Sibling {
         line("");
         line("# If all nodes are down, Squid connects to upstream directly. To prevent that, uncomment this line:");
-        line(&format!("# never_direct allow {}", matching(options.by)));
+        line(&format!("# never_direct allow {}", matching_acl(options.by)));
     }
     text
 }
@@ -215,7 +215,7 @@ fn routing_acls(line: &mut impl FnMut(&str), hosts: &[String], by: Match) {
     }
 }
 
-fn peer_line(node: &Peer, options: SnippetOptions) -> String {
+fn peer_line(node: &CachePeer, options: SnippetOptions) -> String {
     let (ip, port, icp) = (node.address.ip(), node.address.port(), options.icp_port);
     let how = match options.kind {
         Kind::Carp => format!("parent {port} 0 no-query no-digest carp carp-key=host,path"),
@@ -226,7 +226,7 @@ fn peer_line(node: &Peer, options: SnippetOptions) -> String {
     format!("cache_peer {ip} {how} proxy-only no-netdb-exchange connect-timeout=1 name={name}")
 }
 
-fn matching(by: Match) -> &'static str {
+fn matching_acl(by: Match) -> &'static str {
     match by {
         Match::Forms => "imirror_packages",
         Match::Hosts => "imirror_hosts",
@@ -234,8 +234,8 @@ fn matching(by: Match) -> &'static str {
     }
 }
 
-fn rules(by: Match) -> [String; 4] {
-    let allow = format!("allow {}", matching(by));
+fn access_rules(by: Match) -> [String; 4] {
+    let allow = format!("allow {}", matching_acl(by));
     ["deny imirror_nodes".into(), "deny imirror_passed".into(), allow, "deny all".into()]
 }
 
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
     use crate::family::tests::real_urls;
 
-    const WISH: SnippetOptions = SnippetOptions {
+    const DEFAULT_OPTIONS: SnippetOptions = SnippetOptions {
         kind: Kind::Carp,
         by: Match::Forms,
         icp_port: 3130,
@@ -258,7 +258,7 @@ mod tests {
         let forms: Vec<_> = url_patterns().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
         for (url, class) in real_urls() {
             // Squid matches its patterns against the percent-decoded path.
-            let path = unescaped(url.path_and_query());
+            let path = unescape(url.path_and_query());
             let found = forms.iter().any(|form| form.is_match(&path));
             if class.is_repository_content() {
                 assert!(found, "{url}");
@@ -271,7 +271,7 @@ mod tests {
     fn patterns_match_only_known_exceptions_among_other_urls() {
         let forms: Vec<_> = url_patterns().map(|form| regex_lite::Regex::new(form).unwrap()).collect();
         let others = real_urls().into_iter().filter(|(_, class)| !class.is_repository_content());
-        let wrong = others.map(|(url, _)| unescaped(url.path_and_query()));
+        let wrong = others.map(|(url, _)| unescape(url.path_and_query()));
         let wrong: Vec<String> = wrong.filter(|path| forms.iter().any(|form| form.is_match(path))).collect();
         assert_eq!(
             wrong,
@@ -285,7 +285,7 @@ mod tests {
         );
     }
 
-    fn unescaped(text: &str) -> String {
+    fn unescape(text: &str) -> String {
         let mut parts = text.split('%');
         let first = parts.next().unwrap_or_default().to_owned();
         parts.fold(first, |all, part| match part.get(..2).and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
@@ -325,11 +325,12 @@ mod tests {
         {
             (node.id, node.address) = (id.into(), address.into());
         }
-        let printed = |kind| snippet(&status, SnippetOptions { kind, ..WISH }).unwrap().text;
+        let printed = |kind| snippet(&status, SnippetOptions { kind, ..DEFAULT_OPTIONS }).unwrap().text;
         assert_eq!(printed(Kind::Carp), include_str!("../../../deploy/squid/nodes-as-parents.conf"));
         assert_eq!(printed(Kind::Sibling), include_str!("../../../deploy/squid/nodes-as-siblings.conf"));
         assert_eq!(printed(Kind::Front), include_str!("../../../deploy/squid/nodes-in-front.conf"));
-        let by_field = SnippetOptions { client_address: ClientAddress::ForwardedFor, front_port: 8081, ..WISH };
+        let by_field =
+            SnippetOptions { client_address: ClientAddress::ForwardedFor, front_port: 8081, ..DEFAULT_OPTIONS };
         let text = snippet(&status, SnippetOptions { kind: Kind::Front, ..by_field }).unwrap().text;
         let lines = "http_port 8081\nacl imirror_nodes src 192.0.2.11 192.0.2.12\n\
                      follow_x_forwarded_for allow imirror_nodes\n";
@@ -338,7 +339,7 @@ mod tests {
 
     #[test]
     fn draining_and_addressless_nodes_are_omitted() {
-        let options = SnippetOptions { kind: Kind::Parent, by: Match::Both, ..WISH };
+        let options = SnippetOptions { kind: Kind::Parent, by: Match::Both, ..DEFAULT_OPTIONS };
         let Snippet { nodes, text, .. } = snippet(&site(), options).unwrap();
         assert_eq!(
             nodes.iter().map(|node| &*node.name).collect::<Vec<_>>(),
@@ -356,18 +357,22 @@ mod tests {
     #[test]
     fn snippet_is_independent_of_node_order_and_load() {
         let mut status = site();
-        let text = snippet(&status, WISH).unwrap().text;
+        let text = snippet(&status, DEFAULT_OPTIONS).unwrap().text;
         status.site.nodes.reverse();
         status.site.nodes.iter_mut().for_each(|node| node.load = 1.0);
-        assert_eq!(snippet(&status, WISH).unwrap().text, text);
+        assert_eq!(snippet(&status, DEFAULT_OPTIONS).unwrap().text, text);
     }
 
     #[test]
     fn missing_hosts_or_nodes_produce_an_explanation() {
         let mut status = site();
         status.repos.clear();
-        assert!(snippet(&status, SnippetOptions { by: Match::Hosts, ..WISH }).unwrap_err().contains("--match forms"));
+        assert!(
+            snippet(&status, SnippetOptions { by: Match::Hosts, ..DEFAULT_OPTIONS })
+                .unwrap_err()
+                .contains("--match forms")
+        );
         status.site.nodes.retain(|node| node.state == "draining");
-        assert!(snippet(&status, WISH).unwrap_err().contains("drained"));
+        assert!(snippet(&status, DEFAULT_OPTIONS).unwrap_err().contains("drained"));
     }
 }

@@ -55,7 +55,7 @@ mod tests {
 
     const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-    fn named(url: &str) -> Option<String> {
+    fn store_id_for(url: &str) -> Option<String> {
         let upstreams = vec!["http://one.example.org/pub/lab".into(), "http://two.example.org/lab".into()];
         let lab = Repo { upstreams, metalink: None, keyring: None };
         let repos = KnownRepositories::new(&BTreeMap::from([("lab".to_owned(), lab)])).unwrap();
@@ -65,9 +65,9 @@ mod tests {
     #[test]
     fn mirrors_of_a_configured_repository_share_store_ids() {
         let (one, two) = ("http://one.example.org/pub/lab/p/a-1.rpm", "http://two.example.org/lab/p/a-1.rpm");
-        assert_eq!((named(one), named(two)), (None, Some(one.to_owned())));
+        assert_eq!((store_id_for(one), store_id_for(two)), (None, Some(one.to_owned())));
         assert_eq!(
-            named("http://two.example.org/lab/q/a-1.rpm"),
+            store_id_for("http://two.example.org/lab/q/a-1.rpm"),
             Some("http://one.example.org/pub/lab/q/a-1.rpm".into())
         );
         for other in [
@@ -77,7 +77,7 @@ mod tests {
             "http://two.example.org/lab/images/pxeboot/vmlinuz",
             "http://two.example.org/lab/index.html",
         ] {
-            assert_eq!(named(other), None, "{other}");
+            assert_eq!(store_id_for(other), None, "{other}");
         }
     }
 
@@ -87,9 +87,9 @@ mod tests {
             format!("http://a.example.org/x/repodata/{SHA256}-primary.xml.zst"),
             format!("http://b.example.org/dists/stable/main/binary-amd64/by-hash/SHA256/{SHA256}"),
         ] {
-            assert_eq!(named(&url), Some(format!("{DIGEST_ID_PREFIX}/sha256/{SHA256}")));
+            assert_eq!(store_id_for(&url), Some(format!("{DIGEST_ID_PREFIX}/sha256/{SHA256}")));
         }
         let weak = "http://a.example.org/dists/stable/by-hash/MD5Sum/0123456789abcdef0123456789abcdef";
-        assert_eq!(named(weak), None, "anybody can make two contents of one");
+        assert_eq!(store_id_for(weak), None, "anybody can make two contents of one");
     }
 }

@@ -7,7 +7,7 @@ use crate::os::clock::Timestamp;
 
 /// The action that the caller should take next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum WatchAction {
     Nothing,
     /// Write this text to the file, and then reconfigure Squid.
     Write(String),
@@ -36,32 +36,32 @@ impl SnippetWatcher {
 
     /// Returns the next action, given the snippet that the node currently generates. `wanted` is `None` if the node did
     /// not respond, in which case the existing file is kept.
-    pub fn next_action(&mut self, now: Timestamp, wanted: Option<String>) -> Action {
+    pub fn next_action(&mut self, now: Timestamp, wanted: Option<String>) -> WatchAction {
         let Some(wanted) = wanted.filter(|wanted| self.written.as_ref() != Some(wanted)) else {
             self.outdated_since = None;
-            return self.again(now);
+            return self.retry_reconfigure(now);
         };
         let since = *self.outdated_since.get_or_insert(now);
         // Write the first version immediately, because Squid cannot start without the file.
-        let is_due = self.written.is_none() || now.since(since) >= self.interval && self.may_try(now);
-        if is_due { Action::Write(wanted) } else { self.again(now) }
+        let is_due = self.written.is_none() || now.since(since) >= self.interval && self.may_reconfigure(now);
+        if is_due { WatchAction::Write(wanted) } else { self.retry_reconfigure(now) }
     }
 
     /// Records that `text` has been written to the file.
-    pub fn wrote(&mut self, text: String) {
+    pub fn record_write(&mut self, text: String) {
         (self.written, self.unread, self.outdated_since) = (Some(text), true, None);
     }
 
     /// Records an attempt to reconfigure Squid. `read` is true if Squid loaded the file.
-    pub fn reconfigured(&mut self, now: Timestamp, read: bool) {
+    pub fn record_reconfigure(&mut self, now: Timestamp, read: bool) {
         (self.unread, self.tried_at) = (!read, Some(now));
     }
 
-    fn again(&self, now: Timestamp) -> Action {
-        if self.unread && self.may_try(now) { Action::Reconfigure } else { Action::Nothing }
+    fn retry_reconfigure(&self, now: Timestamp) -> WatchAction {
+        if self.unread && self.may_reconfigure(now) { WatchAction::Reconfigure } else { WatchAction::Nothing }
     }
 
-    fn may_try(&self, now: Timestamp) -> bool {
+    fn may_reconfigure(&self, now: Timestamp) -> bool {
         self.tried_at.is_none_or(|then| now.since(then) >= self.interval)
     }
 }
@@ -71,19 +71,24 @@ mod tests {
     use super::*;
 
     /// Calls `next_action` once per simulated second and returns each resulting action with its time in seconds.
-    fn run(watch: &mut SnippetWatcher, from: u64, looks: &[Option<&str>], squid_reads: bool) -> Vec<(u64, String)> {
+    fn simulate(
+        watch: &mut SnippetWatcher,
+        from: u64,
+        looks: &[Option<&str>],
+        squid_reads: bool,
+    ) -> Vec<(u64, String)> {
         let mut done = Vec::new();
         for (second, wanted) in (from..).zip(looks) {
             let now = Timestamp(second * 1000);
             match watch.next_action(now, wanted.map(ToOwned::to_owned)) {
-                Action::Nothing => continue,
-                Action::Write(text) => {
+                WatchAction::Nothing => continue,
+                WatchAction::Write(text) => {
                     done.push((second, text.clone()));
-                    watch.wrote(text);
+                    watch.record_write(text);
                 }
-                Action::Reconfigure => done.push((second, "again".into())),
+                WatchAction::Reconfigure => done.push((second, "again".into())),
             }
-            watch.reconfigured(now, squid_reads);
+            watch.record_reconfigure(now, squid_reads);
         }
         done
     }
@@ -95,32 +100,32 @@ mod tests {
     #[test]
     fn first_snippet_is_written_immediately_and_only_once() {
         let mut new = watch(None);
-        assert_eq!(run(&mut new, 0, &[None, Some("a"), Some("a"), None], true), [(1, "a".into())]);
-        assert_eq!(run(&mut watch(Some("a")), 0, &[Some("a"); 100], true), []);
+        assert_eq!(simulate(&mut new, 0, &[None, Some("a"), Some("a"), None], true), [(1, "a".into())]);
+        assert_eq!(simulate(&mut watch(Some("a")), 0, &[Some("a"); 100], true), []);
     }
 
     #[test]
     fn brief_change_does_not_rewrite_the_file() {
         let restarting: Vec<_> = (0..600).map(|i| Some(if i % 60 == 0 { "a" } else { "b" })).collect();
-        assert_eq!(run(&mut watch(Some("a")), 0, &restarting, true), []);
+        assert_eq!(simulate(&mut watch(Some("a")), 0, &restarting, true), []);
         let silent = [&[Some("b"); 50][..], &[None], &[Some("b"); 50]].concat();
-        assert_eq!(run(&mut watch(Some("a")), 0, &silent, true), []);
-        assert_eq!(run(&mut watch(Some("a")), 0, &[Some("b"); 99], true), [(60, "b".into())]);
+        assert_eq!(simulate(&mut watch(Some("a")), 0, &silent, true), []);
+        assert_eq!(simulate(&mut watch(Some("a")), 0, &[Some("b"); 99], true), [(60, "b".into())]);
     }
 
     #[test]
     fn frequent_changes_reload_squid_at_most_once_per_interval() {
         let texts: Vec<String> = (0..600).map(|i| format!("{}", i / 20)).collect();
         let looks: Vec<_> = texts.iter().map(|text| Some(&**text)).collect();
-        let done = run(&mut watch(Some("")), 0, &looks, true);
+        let done = simulate(&mut watch(Some("")), 0, &looks, true);
         assert!(done.len() >= 7 && done.windows(2).all(|two| two[1].0 - two[0].0 >= 60), "{done:?}");
     }
 
     #[test]
     fn failed_reload_is_retried_even_while_the_node_is_down() {
         let mut watch = watch(None);
-        assert_eq!(run(&mut watch, 0, &[Some("a"); 3], false), [(0, "a".into())]);
-        assert_eq!(run(&mut watch, 3, &[None; 60], false), [(60, "again".into())]);
-        assert_eq!(run(&mut watch, 63, &[Some("a"); 100], true), [(120, "again".into())]);
+        assert_eq!(simulate(&mut watch, 0, &[Some("a"); 3], false), [(0, "a".into())]);
+        assert_eq!(simulate(&mut watch, 3, &[None; 60], false), [(60, "again".into())]);
+        assert_eq!(simulate(&mut watch, 63, &[Some("a"); 100], true), [(120, "again".into())]);
     }
 }

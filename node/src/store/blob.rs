@@ -15,15 +15,15 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use blake3::hazmat::ChainingValue;
 use bytes::Bytes;
 
-use super::files::{self, Files};
-use super::groups::{self, GROUP};
+use super::files::{self, CacheFiles};
+use super::groups::{self, GROUP_BYTES};
 use super::object::{Entry, ObjectId};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 use crate::os::mapping::Mapping;
 use crate::os::tasks;
-use mapped::{FileStamp, MappedFile, RESTAT_INTERVAL, SMALL};
-use values::load_values;
+use mapped::{FileStamp, MappedFile, RESTAT_INTERVAL, SMALL_FILE_BYTES};
+use values::load_chaining_values;
 
 pub(super) use values::hash_file;
 
@@ -44,7 +44,7 @@ pub struct Blob {
     mapping: Option<Arc<Mapping>>,
     /// Number of hot entries that share this object.
     names: AtomicUsize,
-    content: Content,
+    content: BlobContent,
     clock: Clock,
 }
 
@@ -56,24 +56,24 @@ pub enum ReadyBytes<'a> {
 }
 
 #[derive(Debug)]
-enum Content {
+enum BlobContent {
     Memory(Bytes),
     File(Box<MappedFile>),
 }
 
 impl Blob {
     /// Returns the counter of hot entries that share this object.
-    pub(super) fn names(&self) -> &AtomicUsize {
+    pub(super) fn name_count(&self) -> &AtomicUsize {
         &self.names
     }
 
     /// Opens the object of an entry. Blocks.
-    pub(super) fn open(files: &Files, entry: &Entry, clock: &Clock) -> Result<Self, Fault> {
-        let path = files.object(&entry.object);
-        let corrupt = || corrupt(&entry.object);
-        let unreadable = |e| unreadable(&entry.object, &e);
+    pub(super) fn open(files: &CacheFiles, entry: &Entry, clock: &Clock) -> Result<Self, Fault> {
+        let path = files.object_path(&entry.object);
+        let corrupt = || corruption_fault(&entry.object);
+        let unreadable = |e| read_fault(&entry.object, &e);
         let file = files::open_plain(&path).map_err(unreadable)?;
-        let stamp = FileStamp::of(&file).map_err(unreadable)?;
+        let stamp = FileStamp::from_file(&file).map_err(unreadable)?;
         if stamp.size != entry.size {
             return Err(corrupt());
         }
@@ -83,17 +83,17 @@ impl Blob {
             if blake3::hash(&bytes).as_bytes() != &entry.object.0 {
                 return Err(corrupt());
             }
-            Content::Memory(bytes.into())
+            BlobContent::Memory(bytes.into())
         } else {
-            let values = load_values(files, entry, &file).ok_or_else(corrupt)?;
+            let values = load_chaining_values(files, entry, &file).ok_or_else(corrupt)?;
             let mapping = Mapping::new_or_unmapped(file, entry.size).map_err(unreadable)?;
-            Content::File(Box::new(MappedFile::new(mapping, stamp, values)))
+            BlobContent::File(Box::new(MappedFile::new(mapping, stamp, values)))
         };
-        Ok(Self::of(entry.object, entry.size, content, clock))
+        Ok(Self::new(entry.object, entry.size, content, clock))
     }
 
     /// Wraps an object that has just been written and hashed, and therefore counts as verified.
-    pub(super) fn fresh(
+    pub(super) fn from_new_object(
         object: ObjectId,
         mapping: &Arc<Mapping>,
         values: Vec<ChainingValue>,
@@ -103,20 +103,20 @@ impl Blob {
         let content = if len <= IN_MEMORY_MAX {
             let mut bytes = vec![0; usize::try_from(len).ok()?];
             mapping.file().read_exact_at(&mut bytes, 0).ok()?;
-            (blake3::hash(&bytes).as_bytes() == &object.0).then_some(Content::Memory(bytes.into()))?
+            (blake3::hash(&bytes).as_bytes() == &object.0).then_some(BlobContent::Memory(bytes.into()))?
         } else {
-            let mapped = MappedFile::new(mapping.clone(), FileStamp::of(mapping.file()).ok()?, values);
+            let mapped = MappedFile::new(mapping.clone(), FileStamp::from_file(mapping.file()).ok()?, values);
             mapped.all_checked.store(true, Ordering::Release);
             mapped.checked_at.store(clock.now().0, Ordering::Relaxed);
-            Content::File(Box::new(mapped))
+            BlobContent::File(Box::new(mapped))
         };
-        Some(Self::of(object, len, content, clock))
+        Some(Self::new(object, len, content, clock))
     }
 
-    fn of(object: ObjectId, len: u64, content: Content, clock: &Clock) -> Self {
+    fn new(object: ObjectId, len: u64, content: BlobContent, clock: &Clock) -> Self {
         let mapping = match &content {
-            Content::Memory(_) => None,
-            Content::File(mapped) => Some(mapped.mapping.clone()),
+            BlobContent::Memory(_) => None,
+            BlobContent::File(mapped) => Some(mapped.mapping.clone()),
         };
         let (at_hand_until, names) = (AtomicU64::new(0), AtomicUsize::new(0));
         Self { object, len, at_hand_until, mapping, names, content, clock: clock.clone() }
@@ -131,14 +131,14 @@ impl Blob {
     }
 
     pub fn in_memory(&self) -> bool {
-        matches!(self.content, Content::Memory(_))
+        matches!(self.content, BlobContent::Memory(_))
     }
 
     /// Returns the concatenated chaining values of the object's groups, from which a [`super::GroupList`] is built. The
     /// list is empty for an object of at most one group.
-    pub fn list(&self) -> &[u8] {
+    pub fn group_list(&self) -> &[u8] {
         match &self.content {
-            Content::File(mapped) if self.len > GROUP => mapped.values.as_flattened(),
+            BlobContent::File(mapped) if self.len > GROUP_BYTES => mapped.values.as_flattened(),
             _ => &[],
         }
     }
@@ -149,23 +149,23 @@ impl Blob {
     }
 
     /// Returns the approximate heap memory, in bytes, that is needed to keep this object open.
-    pub(super) fn overhead(&self) -> u64 {
+    pub(super) fn memory_overhead(&self) -> u64 {
         match &self.content {
-            Content::Memory(bytes) => bytes.len() as u64,
-            Content::File(mapped) => (mapped.values.len() * size_of::<ChainingValue>()) as u64,
+            BlobContent::Memory(bytes) => bytes.len() as u64,
+            BlobContent::File(mapped) => (mapped.values.len() * size_of::<ChainingValue>()) as u64,
         }
     }
 
     /// Returns the bytes in `range` if they are verified and in memory. Never waits for the disk.
-    pub fn ready(&self, range: Range<u64>, now: Timestamp) -> Option<Bytes> {
-        match self.ready_in(&range, now)? {
+    pub fn ready_bytes(&self, range: Range<u64>, now: Timestamp) -> Option<Bytes> {
+        match self.ready_bytes_in(&range, now)? {
             ReadyBytes::Memory(bytes) => Some(bytes.slice(to_usize(&range)?)),
             ReadyBytes::File(mapping) => Some(mapping.bytes(range)),
         }
     }
 
     /// Returns the location of the bytes in `range` if they are verified and in memory. Never waits for the disk.
-    pub fn ready_in(&self, range: &Range<u64>, now: Timestamp) -> Option<ReadyBytes<'_>> {
+    pub fn ready_bytes_in(&self, range: &Range<u64>, now: Timestamp) -> Option<ReadyBytes<'_>> {
         // Fast path: a small file that was recently found in the page cache needs no further checks.
         if let Some(mapping) = &self.mapping
             && now.0 < self.at_hand_until.load(Ordering::Relaxed)
@@ -173,10 +173,10 @@ impl Blob {
             return Some(ReadyBytes::File(mapping));
         }
         match &self.content {
-            Content::Memory(bytes) => Some(ReadyBytes::Memory(bytes)),
-            Content::File(mapped) => {
+            BlobContent::Memory(bytes) => Some(ReadyBytes::Memory(bytes)),
+            BlobContent::File(mapped) => {
                 let checked_at = mapped.is_ready(range, now)?;
-                if *range == (0..self.len) && self.len <= SMALL {
+                if *range == (0..self.len) && self.len <= SMALL_FILE_BYTES {
                     self.at_hand_until.store((checked_at + RESTAT_INTERVAL).0, Ordering::Relaxed);
                 }
                 Some(ReadyBytes::File(&mapped.mapping))
@@ -186,20 +186,20 @@ impl Blob {
 
     /// Returns the first bytes of `range`, verified and loaded into memory, so that they are safe to read through the
     /// mapping. One call verifies at most 4 MiB. A `Corrupt` error means that the object is unusable.
-    pub async fn bytes(self: &Arc<Self>, range: Range<u64>) -> Result<Bytes, Fault> {
-        if let Some(bytes) = self.ready(range.clone(), self.clock.now()).filter(|_| self.is_read(&range)) {
+    pub async fn read_bytes(self: &Arc<Self>, range: Range<u64>) -> Result<Bytes, Fault> {
+        if let Some(bytes) = self.ready_bytes(range.clone(), self.clock.now()).filter(|_| self.is_read(&range)) {
             return Ok(bytes);
         }
         let blob = self.clone();
-        let checked = tasks::blocking("check an object", move || blob.check(range)).await;
+        let checked = tasks::run_blocking("check an object", move || blob.read_and_verify(range)).await;
         checked.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
     }
 
     /// Reads up to `CHECK_MAX` bytes of `range` and verifies them, unless they were verified recently. Blocks.
-    pub(super) fn check(&self, range: Range<u64>) -> Result<Bytes, Fault> {
-        let Content::File(mapped) = &self.content else {
+    pub(super) fn read_and_verify(&self, range: Range<u64>) -> Result<Bytes, Fault> {
+        let BlobContent::File(mapped) = &self.content else {
             return self
-                .ready(range, self.clock.now())
+                .ready_bytes(range, self.clock.now())
                 .ok_or_else(|| Fault::internal("the range is outside the object"));
         };
         let range = range.start..range.end.min(range.start + CHECK_MAX).min(self.len);
@@ -207,7 +207,7 @@ impl Blob {
         if (mapped.is_ready(&range, now).is_some() && self.is_read(&range)) || mapped.read_again(&range, now) {
             return Ok(mapped.mapping.bytes(range));
         }
-        self.recheck(mapped, range)
+        self.verify_again(mapped, range)
     }
 
     /// Returns whether the pages in `range` have been read successfully. `sendfile` reports an error for a page that
@@ -216,7 +216,7 @@ impl Blob {
         self.mapping.as_ref().is_none_or(|mapping| to_usize(range).is_some_and(|range| mapping.is_up_to_date(&range)))
     }
 
-    fn recheck(&self, mapped: &MappedFile, range: Range<u64>) -> Result<Bytes, Fault> {
+    fn verify_again(&self, mapped: &MappedFile, range: Range<u64>) -> Result<Bytes, Fault> {
         let noted = |fault: Fault| {
             if matches!(fault.cause, Cause::Corrupt { .. }) {
                 mapped.damaged.store(true, Ordering::Relaxed);
@@ -224,17 +224,17 @@ impl Blob {
             }
             fault
         };
-        let unreadable = |e| noted(unreadable(&self.object, &e));
-        let corrupt = || noted(corrupt(&self.object));
+        let unreadable = |e| noted(read_fault(&self.object, &e));
+        let corrupt = || noted(corruption_fault(&self.object));
         if mapped.damaged.load(Ordering::Relaxed) {
             return Err(corrupt());
         }
-        if FileStamp::of(mapped.mapping.file()).map_err(unreadable)? != mapped.stamp {
+        if FileStamp::from_file(mapped.mapping.file()).map_err(unreadable)? != mapped.stamp {
             return Err(corrupt());
         }
         let (mut buffer, mut read) = (Vec::new(), Vec::new());
-        for index in range.start / GROUP..range.end.div_ceil(GROUP) {
-            let group = index * GROUP..((index + 1) * GROUP).min(self.len);
+        for index in range.start / GROUP_BYTES..range.end.div_ceil(GROUP_BYTES) {
+            let group = index * GROUP_BYTES..((index + 1) * GROUP_BYTES).min(self.len);
             buffer.resize(usize::try_from(group.end - group.start).unwrap_or(0), 0);
             mapped.mapping.file().read_exact_at(&mut buffer, group.start).map_err(unreadable)?;
             let value = usize::try_from(index).ok().and_then(|i| mapped.values.get(i));
@@ -244,11 +244,11 @@ impl Blob {
             if !mapped.mapping.is_mapped() {
                 read.extend_from_slice(&buffer);
             }
-            mapped.mark(group, self.clock.now());
+            mapped.mark_verified(group, self.clock.now());
         }
         mapped.checked_at.store(self.clock.now().0, Ordering::Relaxed);
         if !mapped.mapping.is_mapped() {
-            let offset = |at: u64| usize::try_from(at - range.start / GROUP * GROUP).unwrap_or(0);
+            let offset = |at: u64| usize::try_from(at - range.start / GROUP_BYTES * GROUP_BYTES).unwrap_or(0);
             return Ok(Bytes::from(read).slice(offset(range.start)..offset(range.end)));
         }
         Ok(mapped.mapping.bytes(range))
@@ -260,25 +260,25 @@ impl Blob {
     }
 
     /// Verifies the whole file, including ranges that were verified earlier. Blocks.
-    pub(super) fn check_all(&self) -> Result<(), Fault> {
-        let Content::File(mapped) = &self.content else { return Ok(()) };
+    pub(super) fn verify_all(&self) -> Result<(), Fault> {
+        let BlobContent::File(mapped) = &self.content else { return Ok(()) };
         let mut at = 0;
         while at < self.len {
             let end = (at + CHECK_MAX).min(self.len);
-            self.recheck(mapped, at..end)?;
+            self.verify_again(mapped, at..end)?;
             at = end;
         }
         Ok(())
     }
 }
 
-fn corrupt(object: &ObjectId) -> Fault {
+fn corruption_fault(object: &ObjectId) -> Fault {
     Fault::new(Cause::Corrupt { object: object.to_string().into() })
 }
 
 /// Reports a read error as corruption if it concerns this particular file, and as a disk fault otherwise.
-fn unreadable(object: &ObjectId, error: &std::io::Error) -> Fault {
-    if files::is_lost(error) { corrupt(object) } else { Fault::disk("reading an object", error) }
+fn read_fault(object: &ObjectId, error: &std::io::Error) -> Fault {
+    if files::is_lost(error) { corruption_fault(object) } else { Fault::disk("reading an object", error) }
 }
 
 struct BlobReader {
@@ -292,7 +292,8 @@ impl std::io::Read for BlobReader {
         if self.at == end {
             return Ok(0);
         }
-        let bytes = self.blob.check(self.at..end).map_err(|fault| std::io::Error::other(fault.to_string()))?;
+        let bytes =
+            self.blob.read_and_verify(self.at..end).map_err(|fault| std::io::Error::other(fault.to_string()))?;
         buf[..bytes.len()].copy_from_slice(&bytes);
         self.at += bytes.len() as u64;
         Ok(bytes.len())

@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
-use super::eviction::{self, Capacity, Copies, EvictionCandidate, Tier};
-use super::files::Files;
-use super::index::{Change, UnreferencedFiles};
-use super::{Entry, Inner, ObjectId, ObjectPlan, PartialObject, Store};
+use super::eviction::{self, Capacity, Copies, EvictionCandidate, EvictionTier};
+use super::files::CacheFiles;
+use super::index::{IndexChange, UnreferencedFiles};
+use super::{Entry, ObjectId, ObjectPlan, PartialObject, Store, StoreInner};
 use crate::config::CacheSize;
 use crate::content::KeyHash;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::{disk, entropy};
 
 /// Number of entries in an eviction sample.
-const SAMPLE: usize = 64;
+const SAMPLE_SIZE: usize = 64;
 
 /// Number of large objects that are added to each sample.
-const LARGE_SAMPLE: usize = 16;
+const LARGE_SAMPLE_SIZE: usize = 16;
 
 /// Maximum number of samples drawn to find an object that is superseded or that another node also holds.
 const SAMPLES_MAX: usize = 4;
@@ -37,12 +37,12 @@ const BLOCKING_STEPS_MAX: usize = 2;
 /// Bytes to evict when a write fails with a full disk although the file system reports free space.
 const DISK_FULL_EVICTION_BYTES: u64 = 8 * 1024 * 1024;
 
-/// How long `is_ready_for` waits for the `evicting` lock. Reserving space takes less than this; an eviction can take
-/// longer.
+/// How long `is_ready_for` waits for the `evicting` lock. Reserving space takes less than this; an eviction can
+/// take longer.
 const RESERVE_TIME_MAX: Duration = Duration::from_millis(1);
 
 /// Runs the background eviction thread until the store is closed.
-pub(super) fn run(store: &Weak<Inner>, calls: &Receiver<()>) {
+pub(super) fn run_eviction_worker(store: &Weak<StoreInner>, calls: &Receiver<()>) {
     while calls.recv().is_ok() {
         let Some(store) = store.upgrade().map(Store) else { return };
         store.evict_surplus();
@@ -50,52 +50,52 @@ pub(super) fn run(store: &Weak<Inner>, calls: &Receiver<()>) {
 }
 
 impl Store {
-    /// Returns whether [`Self::begin`] could start a download of this size without waiting for the disk.
+    /// Returns whether [`Self::begin_object`] could start a download of this size without waiting for the disk.
     pub fn is_ready_for(&self, bytes: u64) -> bool {
         let is_free = self.0.evicting.try_lock_for(RESERVE_TIME_MAX).is_some();
-        let is_well = is_free && self.degraded().is_none() && self.is_in_place();
+        let is_well = is_free && self.lock_degraded_reason().is_none() && self.is_in_place();
         is_well && self.capacity().is_ok_and(|capacity| capacity.surplus(bytes) == 0)
     }
 
     /// Frees disk space and starts a download. Fails with `TooLarge` or `DiskFull` if the download does not fit.
     /// Blocks.
-    pub fn begin(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
+    pub fn begin_object(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
         let begin = || {
             self.recover_location()?;
-            let growing = self.reserve(plan)?;
-            growing.try_disk().map(|()| growing)
+            let partial = self.reserve_for_object(plan)?;
+            partial.try_disk().map(|()| partial)
         };
         let began = begin();
         self.record_write_result(began.as_ref().err());
         began
     }
 
-    /// Creates a placeholder for a download that [`Self::begin`] refused. It stores nothing, so readers must obtain the
-    /// content elsewhere.
+    /// Creates a placeholder for a download that [`Self::begin_object`] refused. It stores nothing, so readers must
+    /// obtain the content elsewhere.
     pub fn begin_refused(&self, plan: ObjectPlan, why: Fault) -> Arc<PartialObject> {
         PartialObject::refused(self, plan, why)
     }
 
     /// Frees and reserves disk space for a download.
-    fn reserve(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
-        let _one_at_a_time = self.evicting();
+    fn reserve_for_object(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
+        let _one_at_a_time = self.lock_eviction();
         let least = plan.total.or_else(|| self.0.oversized.get(&plan.key)).unwrap_or(0);
-        self.free_space(least, Tier::LAST).map(|()| PartialObject::begin(self, plan))
+        self.free_space(least, EvictionTier::LAST).map(|()| PartialObject::begin(self, plan))
     }
 
     /// Frees space for an object that a peer also holds, without evicting anything that only this node holds. Returns
     /// false if that is not possible. Blocks.
     pub fn make_space_for_duplicate(&self, key: &KeyHash, bytes: u64) -> bool {
         let is_duplicate = self.0.watcher.get().is_some_and(|watcher| watcher.copies(key) != Copies::Sole);
-        let _one_at_a_time = self.evicting();
-        !is_duplicate || self.free_space(bytes, Tier::Kept(Copies::Duplicate)).is_ok()
+        let _one_at_a_time = self.lock_eviction();
+        !is_duplicate || self.free_space(bytes, EvictionTier::Kept(Copies::Duplicate)).is_ok()
     }
 
     pub(super) fn limit_bytes(&self) -> u64 {
         let limit = match self.0.size {
             CacheSize::Bytes(bytes) => bytes,
             CacheSize::Percent(percent) => {
-                disk::space(self.0.files.root()).map_or(0, |space| space.total / 100 * u64::from(percent))
+                disk::disk_space(self.0.files.root()).map_or(0, |space| space.total / 100 * u64::from(percent))
             }
         };
         limit.min(self.0.size_max)
@@ -108,7 +108,7 @@ impl Store {
 
     /// Returns the bytes that can be evicted: objects and interrupted downloads.
     pub(super) fn evictable_bytes(&self) -> u64 {
-        self.0.index.bytes() + self.partials().leftover_bytes()
+        self.0.index.total_bytes() + self.lock_partials().suspended_bytes()
     }
 
     /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
@@ -116,11 +116,11 @@ impl Store {
         self.0.growing_bytes.load(Ordering::Relaxed) + self.0.aside_bytes.load(Ordering::Relaxed)
     }
 
-    pub(super) fn grow(&self, by: u64) {
+    pub(super) fn add_reserved_bytes(&self, by: u64) {
         self.0.growing_bytes.fetch_add(by, Ordering::Relaxed);
     }
 
-    pub(super) fn shrink(&self, by: u64) {
+    pub(super) fn release_reserved_bytes(&self, by: u64) {
         self.0.growing_bytes.fetch_sub(by, Ordering::Relaxed);
     }
 
@@ -131,10 +131,10 @@ impl Store {
 
     /// Reserves more disk space for a download of unknown length. Blocks.
     pub(super) fn reserve_more(&self, bytes: u64) -> Result<(), Fault> {
-        let _one_at_a_time = self.evicting();
-        let made = self.free_space(bytes, Tier::LAST);
+        let _one_at_a_time = self.lock_eviction();
+        let made = self.free_space(bytes, EvictionTier::LAST);
         self.record_write_result(made.as_ref().err());
-        made.map(|()| self.grow(bytes))
+        made.map(|()| self.add_reserved_bytes(bytes))
     }
 
     /// Records the outcome of a write. Logs only when a disk problem begins or ends.
@@ -143,7 +143,7 @@ impl Store {
             return;
         }
         let reason = fault.map(ToString::to_string);
-        let before = std::mem::replace(&mut *self.degraded(), reason.clone());
+        let before = std::mem::replace(&mut *self.lock_degraded_reason(), reason.clone());
         match (before, reason) {
             (None, Some(reason)) => tracing::error!(
                 "nothing new is stored, and new files are served without being cached: {reason}. Free disk space or repair {}",
@@ -156,13 +156,13 @@ impl Store {
 
     /// Checks whether a disk problem has been resolved, and clears the degraded state if so.
     pub(super) fn retry_disk(&self) {
-        if self.degraded().is_none() {
+        if self.lock_degraded_reason().is_none() {
             return;
         }
-        // `Files::create` also restores individual directories that are missing.
-        let written = self.recover_location().and_then(|()| Files::create(self.0.files.root()).map(drop));
-        let _one_at_a_time = self.evicting();
-        self.record_write_result(written.and_then(|()| self.free_space(0, Tier::LAST)).err().as_ref());
+        // `CacheFiles::create` also restores individual directories that are missing.
+        let written = self.recover_location().and_then(|()| CacheFiles::create(self.0.files.root()).map(drop));
+        let _one_at_a_time = self.lock_eviction();
+        self.record_write_result(written.and_then(|()| self.free_space(0, EvictionTier::LAST)).err().as_ref());
     }
 
     pub(super) fn capacity(&self) -> Result<Capacity, Fault> {
@@ -170,7 +170,7 @@ impl Store {
             stored: self.evictable_bytes(),
             unmovable: self.unevictable_bytes(),
             limit: self.limit_bytes(),
-            space: disk::space(self.0.files.root()).map_err(|e| Fault::disk("the file system", &e))?,
+            space: disk::disk_space(self.0.files.root()).map_err(|e| Fault::disk("the file system", &e))?,
         })
     }
 
@@ -179,7 +179,7 @@ impl Store {
     ///
     /// A download is waiting, so this evicts only what that download needs, in a limited number of steps. The
     /// background thread removes any other excess, for example after the limit was lowered.
-    pub(super) fn free_space(&self, incoming: u64, last: Tier) -> Result<(), Fault> {
+    pub(super) fn free_space(&self, incoming: u64, last: EvictionTier) -> Result<(), Fault> {
         let before = self.capacity()?;
         let (mut room, mut evicted) = (before, 0);
         for step in 0..10_000 {
@@ -190,7 +190,7 @@ impl Store {
             if surplus > room.stored {
                 return Err(Fault::new(match room.largest_fit_on_disk() {
                     0 => {
-                        let (free, reserve) = (room.space.free >> 20, room.space.reserve() >> 20);
+                        let (free, reserve) = (room.space.free >> 20, room.space.reserved_bytes() >> 20);
                         let detail = format!("{free} MiB are free, and {reserve} MiB are reserved for other programs");
                         Cause::DiskFull { detail: detail.into() }
                     }
@@ -198,7 +198,7 @@ impl Store {
                 }));
             }
             let needed = surplus.saturating_sub(before.surplus(0));
-            if needed == 0 || last == Tier::LAST && step == BLOCKING_STEPS_MAX {
+            if needed == 0 || last == EvictionTier::LAST && step == BLOCKING_STEPS_MAX {
                 self.evict_in_background();
                 return Ok(());
             }
@@ -238,11 +238,11 @@ impl Store {
     /// Evicts in steps until the cache is within its limits or nothing more can be evicted.
     fn evict_surplus(&self) {
         while self.0.evictor.lock().is_some() {
-            let _one_at_a_time = self.evicting();
+            let _one_at_a_time = self.lock_eviction();
             let Ok(capacity) = self.capacity() else { return };
             let surplus = capacity.surplus(0);
             let is_possible = surplus > 0 && surplus <= capacity.stored;
-            if !is_possible || !self.evict(surplus, Tier::LAST).is_ok_and(|freed| freed > 0) {
+            if !is_possible || !self.evict(surplus, EvictionTier::LAST).is_ok_and(|freed| freed > 0) {
                 return;
             }
         }
@@ -257,16 +257,16 @@ impl Store {
             return written;
         }
         let gave_way = {
-            let _one_at_a_time = self.evicting();
-            self.evict(DISK_FULL_EVICTION_BYTES, Tier::LAST).is_ok_and(|freed| freed > 0)
+            let _one_at_a_time = self.lock_eviction();
+            self.evict(DISK_FULL_EVICTION_BYTES, EvictionTier::LAST).is_ok_and(|freed| freed > 0)
         };
         if gave_way { write() } else { written }
     }
 
     /// Deletes leftovers if there are any. Otherwise evicts the least valuable objects of random samples until `needed`
     /// bytes are freed or the batch is full. Returns the number of bytes freed.
-    fn evict(&self, needed: u64, last: Tier) -> Result<u64, Fault> {
-        let left = self.drop_leftovers(needed);
+    fn evict(&self, needed: u64, last: EvictionTier) -> Result<u64, Fault> {
+        let left = self.drop_suspended(needed);
         if left > 0 {
             return Ok(left);
         }
@@ -289,7 +289,7 @@ impl Store {
                 for key in keys.into_iter().flatten() {
                     copies.push((entry.object, key));
                     // Hide the entry from lookups and from the next sample.
-                    let removal = Change::Remove(key);
+                    let removal = IndexChange::Remove(key);
                     self.make_visible(&removal);
                     self.0.hot.remove(&key);
                     batch.push(removal);
@@ -310,30 +310,30 @@ impl Store {
 
     /// Deletes the files before updating the index, which needs free space even to remove an entry. This is crash-safe,
     /// because an entry without its object is treated as a miss.
-    fn evict_from_full_disk(&self, batch: &[Change], copies: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
+    fn evict_from_full_disk(&self, batch: &[IndexChange], copies: Vec<(ObjectId, KeyHash)>) -> Result<(), Fault> {
         let going: HashSet<_> = copies.iter().map(|(object, _)| *object).collect();
-        self.0.delete(&UnreferencedFiles { entries: copies, objects: Vec::new() });
+        self.0.delete_files(&UnreferencedFiles { entries: copies, objects: Vec::new() });
         // An object with another key still has that key's entry file, so it is not an orphan.
         let deleted = self.0.files.remove_orphans(|| self.lock_naming(), |object| !going.contains(object));
         deleted.map_err(|e| Fault::disk("evicting objects", &e)).and_then(|()| self.0.commit(batch)).inspect_err(|_| {
             // The files are already deleted, so let the writer thread retry the index update.
             let order = self.lock_order();
-            batch.iter().for_each(|change| self.change(&order, change.clone()));
+            batch.iter().for_each(|change| self.queue_change(&order, change.clone()));
         })
     }
 
     /// Selects objects to evict from random samples, up to `needed` bytes. They come from the less valuable half of a
     /// single tier, which is no later than `last`.
-    fn eviction_candidates(&self, needed: u64, last: Tier) -> Result<Vec<Arc<Entry>>, Fault> {
+    fn eviction_candidates(&self, needed: u64, last: EvictionTier) -> Result<Vec<Arc<Entry>>, Fault> {
         let watcher = self.0.watcher.get();
         let samples = if watcher.is_none_or(|watcher| watcher.is_alone()) { 1 } else { SAMPLES_MAX };
         let mut found = Vec::new();
         for _ in 0..samples {
             let (tier, least) = self.sample_candidates(last)?;
-            if found.is_empty() || tier < Tier::LAST {
+            if found.is_empty() || tier < EvictionTier::LAST {
                 found = least;
             }
-            if tier < Tier::LAST {
+            if tier < EvictionTier::LAST {
                 break;
             }
         }
@@ -347,7 +347,7 @@ impl Store {
     }
 
     /// Draws a random sample and returns its earliest tier and the less valuable half of that tier.
-    fn sample_candidates(&self, last: Tier) -> Result<(Tier, Vec<Arc<Entry>>), Fault> {
+    fn sample_candidates(&self, last: EvictionTier) -> Result<(EvictionTier, Vec<Arc<Entry>>), Fault> {
         let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
         let may_go = |entry: &Arc<Entry>| {
             let in_use = self.0.hot.peek(&entry.key).is_some_and(|hot| hot.is_in_use());
@@ -357,7 +357,7 @@ impl Store {
             !(in_use || is_unwritten || self.is_kept_by_url(entry))
         };
         let from = KeyHash(entropy::random_bytes());
-        let large = self.0.large.sample(from, LARGE_SAMPLE);
+        let large = self.0.large.sample(from, LARGE_SAMPLE_SIZE);
         let large = large.iter().filter_map(|key| self.0.index.look_up(key).ok()?).filter(&may_go);
         let mut sample: Vec<_> = large.collect();
         let drawn = sample.len();
@@ -365,13 +365,13 @@ impl Store {
             if may_go(&entry) && sample[..drawn].iter().all(|large| large.key != entry.key) {
                 sample.push(entry);
             }
-            sample.len() < drawn + SAMPLE
+            sample.len() < drawn + SAMPLE_SIZE
         })?;
         let candidate = |entry: Arc<Entry>| {
             let candidate = EvictionCandidate {
                 class: entry.class,
                 size: entry.size,
-                uses: entry.uses(),
+                uses: entry.use_count(),
                 stored_at: entry.stored_at,
                 used_at: entry.used_at(),
                 copies: watcher.map_or(Copies::Sole, |watcher| watcher.copies(&entry.key)),
@@ -382,16 +382,16 @@ impl Store {
         Ok(eviction::least_valuable(sample.into_iter().map(candidate), last, now))
     }
 
-    pub(super) fn evicting(&self) -> MutexGuard<'_, ()> {
+    pub(super) fn lock_eviction(&self) -> MutexGuard<'_, ()> {
         self.0.evicting.lock()
     }
 
     /// Returns whether a disk problem currently keeps the store from taking new content.
     pub fn is_degraded(&self) -> bool {
-        self.degraded().is_some()
+        self.lock_degraded_reason().is_some()
     }
 
-    pub(super) fn degraded(&self) -> MutexGuard<'_, Option<String>> {
+    pub(super) fn lock_degraded_reason(&self) -> MutexGuard<'_, Option<String>> {
         self.0.degraded.lock()
     }
 }

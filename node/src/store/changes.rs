@@ -9,8 +9,8 @@ use parking_lot::MutexGuard;
 
 use super::eviction::Copies;
 use super::hot::HotObject;
-use super::index::{Change, UnreferencedFiles};
-use super::{Blob, Entry, Inner, ObjectId, Store, files};
+use super::index::{IndexChange, UnreferencedFiles};
+use super::{Blob, Entry, ObjectId, Store, StoreInner, files};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 
@@ -25,11 +25,11 @@ pub(super) const DELETE_BATCH: usize = 256;
 
 /// Observes the contents of the store and reports what other nodes hold. The store calls these methods while it holds
 /// locks, so they must return immediately and must not call back into the store.
-pub trait Watcher: Send + Sync {
+pub trait StoreObserver: Send + Sync {
     /// Called when an entry is visible to lookups. The same entry can be reported more than once.
-    fn stored(&self, entry: &Entry);
+    fn on_stored(&self, entry: &Entry);
     /// Called when an entry is no longer visible to lookups.
-    fn removed(&self, key: &KeyHash);
+    fn on_removed(&self, key: &KeyHash);
     /// Returns whether no other node holds any objects.
     fn is_alone(&self) -> bool;
     /// Returns whether other nodes hold this object, and whether this node should keep its copy.
@@ -40,22 +40,22 @@ pub trait Watcher: Send + Sync {
 
 impl Store {
     /// Reports all future changes to this watcher. Use [`Self::report_all_entries`] to report the existing entries.
-    pub fn set_watcher(&self, watcher: Arc<dyn Watcher>) {
+    pub fn set_watcher(&self, watcher: Arc<dyn StoreObserver>) {
         let _ = self.0.watcher.set(watcher);
     }
 
     /// Makes a change visible to lookups. The caller must hold the `lock_order` lock.
-    pub(super) fn make_visible(&self, change: &Change) {
+    pub(super) fn make_visible(&self, change: &IndexChange) {
         self.0.index.announce(change);
-        self.0.large.follow(change);
-        if matches!(change, Change::Put(_)) {
+        self.0.large.apply_change(change);
+        if matches!(change, IndexChange::Put(_)) {
             self.0.publish_count.fetch_add(1, Ordering::Release);
         }
         let Some(watcher) = self.0.watcher.get() else { return };
         match change {
-            Change::Put(entry) => watcher.stored(entry),
-            Change::Remove(key) => watcher.removed(key),
-            Change::Touch(_) => {}
+            IndexChange::Put(entry) => watcher.on_stored(entry),
+            IndexChange::Remove(key) => watcher.on_removed(key),
+            IndexChange::Touch(_) => {}
         }
     }
 
@@ -66,9 +66,9 @@ impl Store {
     }
 
     /// Makes an entry visible to lookups before it is written to the index. If `blob` is given, the entry becomes hot.
-    pub(super) fn announce(&self, entry: &Arc<Entry>, blob: Option<Blob>) {
+    pub(super) fn announce_entry(&self, entry: &Arc<Entry>, blob: Option<Blob>) {
         let _order = self.lock_order();
-        self.make_visible(&Change::Put(entry.clone()));
+        self.make_visible(&IndexChange::Put(entry.clone()));
         match blob {
             Some(blob) => self.0.hot.insert(entry.key, HotObject::new(entry.clone(), Arc::new(blob))),
             None => drop(self.0.hot.remove(&entry.key)),
@@ -76,9 +76,9 @@ impl Store {
     }
 
     /// Makes a change visible and queues it for the writer thread.
-    pub(super) fn change(&self, _order: &MutexGuard<'_, ()>, change: Change) {
+    pub(super) fn queue_change(&self, _order: &MutexGuard<'_, ()>, change: IndexChange) {
         self.make_visible(&change);
-        if let Some(changes) = &*self.changes() {
+        if let Some(changes) = &*self.lock_change_queue() {
             let _ = changes.send(change);
         }
     }
@@ -88,14 +88,15 @@ impl Store {
     pub(super) fn put_or_delete(&self, entry: &Arc<Entry>) {
         let order = self.lock_order();
         if self.0.index.is_announced(entry) {
-            return self.change(&order, Change::Put(entry.clone()));
+            return self.queue_change(&order, IndexChange::Put(entry.clone()));
         }
         drop(order);
-        self.0.delete(&UnreferencedFiles { entries: vec![(entry.object, entry.key)], objects: vec![entry.object] });
+        self.0
+            .delete_files(&UnreferencedFiles { entries: vec![(entry.object, entry.key)], objects: vec![entry.object] });
     }
 
     /// Discards changes that could not be written. The scan after the next start recovers the affected objects.
-    pub(super) fn discard_unwritten(&self, changes: &[Change]) {
+    pub(super) fn discard_unwritten(&self, changes: &[IndexChange]) {
         self.0.scanning.store(true, Ordering::Relaxed);
         self.0.index.clear_pending(changes);
     }
@@ -103,7 +104,7 @@ impl Store {
     /// Blocks until the writer thread has caught up, to throttle bulk operations. Calling this while holding a lock
     /// that the writer needs would deadlock.
     pub(super) fn wait_for_writer(&self) {
-        while self.0.index.pending_len() >= PENDING_MAX && self.changes().is_some() {
+        while self.0.index.pending_len() >= PENDING_MAX && self.lock_change_queue().is_some() {
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -127,37 +128,38 @@ impl Store {
         self.0.naming.lock()
     }
 
-    pub(super) fn changes(&self) -> MutexGuard<'_, Option<Sender<Change>>> {
+    pub(super) fn lock_change_queue(&self) -> MutexGuard<'_, Option<Sender<IndexChange>>> {
         self.0.changes.lock()
     }
 }
 
-impl Inner {
+impl StoreInner {
     /// Writes changes to the index and deletes the files that are no longer needed. A removal stays pending until its
     /// files are deleted, so that a concurrent scan does not add them back.
-    pub(super) fn commit(&self, batch: &[Change]) -> Result<(), Fault> {
-        self.delete(&self.index.commit(batch)?);
+    pub(super) fn commit(&self, batch: &[IndexChange]) -> Result<(), Fault> {
+        self.delete_files(&self.index.commit(batch)?);
         self.index.clear_pending(batch);
         Ok(())
     }
 
     /// Deletes files unless they have come back into use. The `lock_naming` lock is held for only a few files at a
     /// time, because publishing a download needs the same lock.
-    pub(super) fn delete(&self, superfluous: &UnreferencedFiles) {
+    pub(super) fn delete_files(&self, superfluous: &UnreferencedFiles) {
         for entries in superfluous.entries.chunks(DELETE_BATCH) {
             let _naming = self.naming.lock();
             let names = |(object, key): &&(ObjectId, KeyHash)| {
                 self.index.look_up(key).map_or(true, |known| known.is_some_and(|known| known.object == *object))
             };
             let unneeded = entries.iter().filter(|entry| !names(entry));
-            files::remove_all(&unneeded.map(|(object, key)| self.files.entry(object, key)).collect::<Vec<_>>());
+            files::remove_all(&unneeded.map(|(object, key)| self.files.entry_path(object, key)).collect::<Vec<_>>());
         }
         for objects in superfluous.objects.chunks(DELETE_BATCH) {
             let _naming = self.naming.lock();
             let is_needed =
-                |object: &ObjectId| self.index.has_pending_reference(object) || self.index.references(object);
+                |object: &ObjectId| self.index.has_pending_reference(object) || self.index.references_object(object);
             let unneeded = objects.iter().filter(|object| !is_needed(object));
-            let paths = unneeded.flat_map(|object| [self.files.object(object), self.files.values(object)]);
+            let paths =
+                unneeded.flat_map(|object| [self.files.object_path(object), self.files.chaining_values_path(object)]);
             files::remove_all(&paths.collect::<Vec<_>>());
         }
     }

@@ -16,24 +16,24 @@ pub(super) const WAITING_MAX: usize = 1024;
 const BATCH_MAX: usize = 256;
 
 /// An object that is already visible to lookups but has not been synced.
-pub(super) type Published = (Arc<PartialObject>, Arc<Entry>);
+pub(super) type PublishedObject = (Arc<PartialObject>, Arc<Entry>);
 
 /// Syncs queued objects until the sender is dropped.
-pub(super) fn run(queue: &Receiver<Published>) {
+pub(super) fn run_sync_worker(queue: &Receiver<PublishedObject>) {
     while let Ok(first) = queue.recv() {
-        let mut dirs: BTreeMap<PathBuf, Vec<Published>> = BTreeMap::new();
-        for (growing, entry) in std::iter::once(first).chain(queue.try_iter().take(BATCH_MAX - 1)) {
-            match growing.sync_data() {
-                Ok(()) => dirs.entry(growing.dir(&entry)).or_default().push((growing, entry)),
-                Err(fault) => drop_unsynced(&growing, &entry, &fault),
+        let mut dirs: BTreeMap<PathBuf, Vec<PublishedObject>> = BTreeMap::new();
+        for (partial, entry) in std::iter::once(first).chain(queue.try_iter().take(BATCH_MAX - 1)) {
+            match partial.sync_data() {
+                Ok(()) => dirs.entry(partial.object_dir(&entry)).or_default().push((partial, entry)),
+                Err(fault) => drop_unsynced(&partial, &entry, &fault),
             }
         }
         for (dir, published) in dirs {
             let synced = files::sync_dir(&dir).map_err(|e| Fault::disk(dir.display(), &e));
-            for (growing, entry) in published {
+            for (partial, entry) in published {
                 match &synced {
-                    Ok(()) => growing.store().put_or_delete(&entry),
-                    Err(fault) => drop_unsynced(&growing, &entry, fault),
+                    Ok(()) => partial.store().put_or_delete(&entry),
+                    Err(fault) => drop_unsynced(&partial, &entry, fault),
                 }
             }
         }
@@ -41,8 +41,8 @@ pub(super) fn run(queue: &Receiver<Published>) {
 }
 
 /// Removes an object whose sync failed. Its data may be lost even if a later sync succeeds.
-fn drop_unsynced(growing: &PartialObject, entry: &Arc<Entry>, fault: &Fault) {
+fn drop_unsynced(partial: &PartialObject, entry: &Arc<Entry>, fault: &Fault) {
     tracing::warn!(url = %entry.url, %fault, "dropped");
-    growing.store().remove_entry(entry);
-    growing.store().put_or_delete(entry);
+    partial.store().remove_entry(entry);
+    partial.store().put_or_delete(entry);
 }

@@ -13,7 +13,7 @@ use std::cmp::Ordering;
 
 use crate::family::Class;
 use crate::os::clock::Timestamp;
-use crate::os::disk::Space;
+use crate::os::disk::DiskSpace;
 
 /// A snapshot of the cache's disk usage and limits.
 #[derive(Debug, Clone, Copy)]
@@ -23,7 +23,7 @@ pub(super) struct Capacity {
     /// Bytes that cannot be evicted: downloads in progress and package indexes.
     pub(super) unmovable: u64,
     pub(super) limit: u64,
-    pub(super) space: Space,
+    pub(super) space: DiskSpace,
 }
 
 impl Capacity {
@@ -34,13 +34,13 @@ impl Capacity {
 
     /// Returns the size of the largest download that fits on the disk after eviction, ignoring the configured limit.
     pub(super) fn largest_fit_on_disk(&self) -> u64 {
-        (self.space.free + self.stored).saturating_sub(self.space.reserve())
+        (self.space.free + self.stored).saturating_sub(self.space.reserved_bytes())
     }
 
     /// Bytes to evict before `incoming` more fit.
     pub(super) fn surplus(&self, incoming: u64) -> u64 {
         let over = (self.stored + self.unmovable).saturating_add(incoming).saturating_sub(self.limit);
-        let short = incoming.saturating_add(self.space.reserve()).saturating_sub(self.space.free);
+        let short = incoming.saturating_add(self.space.reserved_bytes()).saturating_sub(self.space.free);
         over.max(short)
     }
 
@@ -50,7 +50,7 @@ impl Capacity {
         // Evicting one key frees nothing if another key still refers to the object.
         let gone = before.stored.saturating_sub(self.stored).min(evicted);
         let free = self.space.free.max(before.space.free.saturating_add(gone));
-        Self { space: Space { free, ..self.space }, ..self }
+        Self { space: DiskSpace { free, ..self.space }, ..self }
     }
 }
 
@@ -80,24 +80,24 @@ pub enum Copies {
 
 /// Objects of an earlier tier are evicted first, whatever their value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Tier {
+pub(super) enum EvictionTier {
     /// The object has a newer version and is unlikely to be requested again.
     Superseded,
     Kept(Copies),
 }
 
-impl Tier {
+impl EvictionTier {
     pub(super) const LAST: Self = Self::Kept(Copies::Sole);
 }
 
 impl EvictionCandidate {
-    pub(super) fn tier(&self) -> Tier {
+    pub(super) fn tier(&self) -> EvictionTier {
         match (self.is_superseded, self.class) {
-            (true, _) => Tier::Superseded,
+            (true, _) => EvictionTier::Superseded,
             // Metadata is evicted last: it is small, every client requests it, and packages are of little use without
             // it.
-            (_, Class::MutableMetadata | Class::ImmutableMetadata) => Tier::LAST,
-            _ => Tier::Kept(self.copies),
+            (_, Class::MutableMetadata | Class::ImmutableMetadata) => EvictionTier::LAST,
+            _ => EvictionTier::Kept(self.copies),
         }
     }
 }
@@ -106,12 +106,12 @@ impl EvictionCandidate {
 /// value.
 pub(super) fn least_valuable<T>(
     sample: impl IntoIterator<Item = (EvictionCandidate, T)>,
-    last: Tier,
+    last: EvictionTier,
     now: Timestamp,
-) -> (Tier, Vec<T>) {
-    let judged = sample.into_iter().map(|(it, entry)| (it.tier(), Score(score(&it, now)), entry));
+) -> (EvictionTier, Vec<T>) {
+    let judged = sample.into_iter().map(|(it, entry)| (it.tier(), EvictionScore(eviction_score(&it, now)), entry));
     let mut sample: Vec<_> = judged.filter(|(tier, ..)| *tier <= last).collect();
-    let first = sample.iter().map(|(tier, ..)| *tier).min().unwrap_or(Tier::LAST);
+    let first = sample.iter().map(|(tier, ..)| *tier).min().unwrap_or(EvictionTier::LAST);
     sample.retain(|(tier, ..)| *tier == first);
     sample.sort_by_key(|(_, worth, _)| *worth);
     sample.truncate(sample.len().div_ceil(2));
@@ -120,24 +120,24 @@ pub(super) fn least_valuable<T>(
 
 /// An object's value, with a total order for sorting.
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Score(f64);
+struct EvictionScore(f64);
 
-impl Eq for Score {}
+impl Eq for EvictionScore {}
 
-impl PartialOrd for Score {
+impl PartialOrd for EvictionScore {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Score {
+impl Ord for EvictionScore {
     fn cmp(&self, other: &Self) -> Ordering {
         self.0.total_cmp(&other.0)
     }
 }
 
 /// Returns an object's value: uses per second and byte, weighted by class. Lower values are evicted first.
-fn score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
+fn eviction_score(candidate: &EvictionCandidate, now: Timestamp) -> f64 {
     let weight = match candidate.class {
         Class::MutableMetadata | Class::ImmutableMetadata => 8.0,
         Class::Package => 1.0,
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn surplus_respects_size_limit_and_free_reserve() {
-        let space = Space { total: 1000, free: 300 };
+        let space = DiskSpace { total: 1000, free: 300 };
         let capacity = Capacity { stored: 200, unmovable: 100, limit: 400, space };
         assert_eq!((capacity.surplus(0), capacity.surplus(100), capacity.surplus(150)), (0, 0, 50), "the limit");
         let capacity = Capacity { limit: 5000, ..capacity };
@@ -166,7 +166,7 @@ mod tests {
             "a twentieth stays free"
         );
         // Other programs have filled the disk. Eviction can at best restore the reserve, so no download fits.
-        let capacity = Capacity { space: Space { total: 1000, free: 0 }, stored: 30, ..capacity };
+        let capacity = Capacity { space: DiskSpace { total: 1000, free: 0 }, stored: 30, ..capacity };
         assert_eq!((capacity.surplus(0), capacity.largest_fit()), (50, 0));
         assert_eq!(Capacity { limit: 100, ..capacity }.largest_fit(), 0);
         assert_eq!(capacity.surplus(u64::MAX), u64::MAX);
@@ -174,14 +174,14 @@ mod tests {
 
     #[test]
     fn evicted_bytes_count_as_free_before_file_system_reports_them() {
-        let space = Space { total: 1000, free: 50 };
+        let space = DiskSpace { total: 1000, free: 50 };
         let before = Capacity { stored: 500, unmovable: 0, limit: 5000, space };
         assert_eq!(before.surplus(100), 100);
         let now = Capacity { stored: 400, ..before };
         assert_eq!((now.surplus(100), now.surplus_after_eviction(&before, 100).surplus(100)), (100, 0));
         assert_eq!(now.surplus_after_eviction(&before, 60).surplus(100), 40, "the rest was taken up by somebody");
         assert_eq!(before.surplus_after_eviction(&before, 100).surplus(100), 100, "it has another name");
-        let said = Capacity { space: Space { free: 150, ..space }, ..now };
+        let said = Capacity { space: DiskSpace { free: 150, ..space }, ..now };
         assert_eq!(said.surplus_after_eviction(&before, 100).space.free, 150, "not twice");
     }
 
@@ -197,7 +197,7 @@ mod tests {
             copies: Copies::Sole,
             is_superseded: false,
         };
-        let w = |c: EvictionCandidate| score(&c, now);
+        let w = |c: EvictionCandidate| eviction_score(&c, now);
         assert!(w(EvictionCandidate { size: 2_000_000, ..base }) < w(base));
         assert!(w(EvictionCandidate { uses: 1, ..base }) < w(base));
         assert!(w(EvictionCandidate { used_at: Timestamp(1000), ..base }) < w(base));
@@ -225,7 +225,7 @@ mod tests {
     /// Simulates several weeks of a small site and returns the hit ratio for packages. Packages with low numbers are
     /// the most popular. Occasionally a client pulls an image that takes 5% of the cache and is never requested again.
     fn hits_of_packages(large_sample: usize) -> f64 {
-        const ROOM: u64 = 20_000_000_000;
+        const CAPACITY_BYTES: u64 = 20_000_000_000;
         let mut state = 1_u64;
         let mut random = |below: u64| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -245,13 +245,13 @@ mod tests {
                 (known.uses, known.used_at, hits) = (known.uses + 1, now, hits + 1);
                 continue;
             }
-            while used + size > ROOM {
+            while used + size > CAPACITY_BYTES {
                 let from = random(1 << 31) << 33;
                 let drawn = stored.range(from..).chain(stored.range(..from)).take(64);
                 let beside = large.iter().take(large_sample).map(|key| (key, &stored[key]));
                 let sample = drawn.chain(beside).map(|(key, candidate)| (*candidate, *key));
-                for key in least_valuable(sample, Tier::LAST, now).1 {
-                    if used + size > ROOM {
+                for key in least_valuable(sample, EvictionTier::LAST, now).1 {
+                    if used + size > CAPACITY_BYTES {
                         used -= stored.remove(&key).map_or(0, |gone| gone.size);
                         large.remove(&key);
                     }

@@ -29,23 +29,23 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 
 /// Bumped when the layout changes in a way that older or newer programs cannot read.
-const FORMAT: &str = "imirror cache 1\n";
+const FORMAT_MARKER: &str = "imirror cache 1\n";
 
 /// File extension of temporary files that will replace other files.
 pub(super) const TEMPORARY_SUFFIX: &str = "new";
 
 #[derive(Debug, Clone)]
-pub(super) struct Files {
+pub(super) struct CacheFiles {
     root: PathBuf,
 }
 
-impl Files {
+impl CacheFiles {
     /// Creates the cache directories. An existing cache in a different format is moved aside.
     pub(super) fn create(root: &Path) -> Result<Self, Fault> {
         let files = Self { root: root.to_owned() };
         make_dir(root)?;
         let format = fs::read_to_string(files.path("format")).ok();
-        let is_current = format.as_deref() == Some(FORMAT);
+        let is_current = format.as_deref() == Some(FORMAT_MARKER);
         if !is_current && format.is_some() {
             files.set_aside(&["objects", "partial", "index.redb"])?;
         }
@@ -57,7 +57,7 @@ impl Files {
         }
         if !is_current {
             let format = files.path("format");
-            files.write_atomically(&format, FORMAT.as_bytes()).map_err(|e| io_fault("write to", root, &e))?;
+            files.write_atomically(&format, FORMAT_MARKER.as_bytes()).map_err(|e| io_fault("write to", root, &e))?;
         }
         files.check_writable().map_err(|e| io_fault("write to", root, &e))?;
         Ok(files)
@@ -67,11 +67,11 @@ impl Files {
     /// still be served.
     pub(super) fn check_writable(&self) -> io::Result<()> {
         let probe = self.path("partial").join("probe");
-        options().write(true).create(true).open(&probe).and_then(|_| fs::remove_file(&probe)).or_else(|e| {
-            match e.kind() {
-                ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Ok(()),
-                _ => Err(e),
-            }
+        open_options().write(true).create(true).open(&probe).and_then(|_| fs::remove_file(&probe)).or_else(|e| match e
+            .kind()
+        {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => Ok(()),
+            _ => Err(e),
         })
     }
 
@@ -88,22 +88,22 @@ impl Files {
         &self.root
     }
 
-    pub(super) fn object(&self, object: &ObjectId) -> PathBuf {
+    pub(super) fn object_path(&self, object: &ObjectId) -> PathBuf {
         let hex = object.to_string();
         self.root.join("objects").join(&hex[..2]).join(hex)
     }
 
-    pub(super) fn values(&self, object: &ObjectId) -> PathBuf {
-        self.object(object).with_extension("groups")
+    pub(super) fn chaining_values_path(&self, object: &ObjectId) -> PathBuf {
+        self.object_path(object).with_extension("groups")
     }
 
-    pub(super) fn entry(&self, object: &ObjectId, key: &KeyHash) -> PathBuf {
-        self.object(object).with_extension(format!("{key:?}.entry"))
+    pub(super) fn entry_path(&self, object: &ObjectId, key: &KeyHash) -> PathBuf {
+        self.object_path(object).with_extension(format!("{key:?}.entry"))
     }
 
     /// Returns the keys that have an entry file next to the object.
-    pub(super) fn keys(&self, object: &ObjectId) -> io::Result<Vec<KeyHash>> {
-        let path = self.object(object);
+    pub(super) fn keys_of_object(&self, object: &ObjectId) -> io::Result<Vec<KeyHash>> {
+        let path = self.object_path(object);
         let (Some(dir), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
             return Ok(Vec::new());
         };
@@ -112,31 +112,31 @@ impl Files {
         Ok(files.iter().filter_map(|file| key(file.file_name().to_str()?)).collect())
     }
 
-    pub(super) fn partial(&self, key: &KeyHash) -> PathBuf {
+    pub(super) fn partial_path(&self, key: &KeyHash) -> PathBuf {
         self.root.join("partial").join(format!("{key:?}"))
     }
 
-    pub(super) fn journal(&self, key: &KeyHash) -> PathBuf {
-        self.partial(key).with_extension("journal")
+    pub(super) fn journal_path(&self, key: &KeyHash) -> PathBuf {
+        self.partial_path(key).with_extension("journal")
     }
 
     /// The keys of all downloads that left a journal.
-    pub(super) fn journals(&self) -> impl Iterator<Item = KeyHash> {
+    pub(super) fn journal_keys(&self) -> impl Iterator<Item = KeyHash> {
         let dir = fs::read_dir(self.path("partial")).into_iter().flatten().flatten();
         dir.filter_map(|file| KeyHash::from_hex(file.file_name().to_str()?.strip_suffix(".journal")?))
     }
 
     /// Returns a unique path for a temporary file.
     pub(super) fn temporary_path(&self) -> PathBuf {
-        static NUMBER: AtomicU64 = AtomicU64::new(0);
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
+        static NEXT_TEMPORARY_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_TEMPORARY_NUMBER.fetch_add(1, Ordering::Relaxed);
         self.path("partial").join(format!("{number}.{TEMPORARY_SUFFIX}"))
     }
 
     /// Writes a temporary file that will replace another file. If a crash leaves it behind, the next start deletes it.
     pub(super) fn write_new(&self, bytes: &[u8]) -> io::Result<NewFile> {
         let file = NewFile { new: self.temporary_path() };
-        let mut opened = options().write(true).create(true).truncate(true).open(&file.new)?;
+        let mut opened = open_options().write(true).create(true).truncate(true).open(&file.new)?;
         opened.write_all(bytes).inspect_err(|_| file.remove())?;
         Ok(file)
     }
@@ -187,14 +187,14 @@ impl Files {
         is_needed: impl Fn(&ObjectId) -> bool,
     ) -> io::Result<()> {
         self.each_dir(|dir| {
-            if orphans(dir)?.is_empty() {
+            if find_orphans(dir)?.is_empty() {
                 return Ok(());
             }
             // An entry may have been added during the first listing, so list the directory again under the lock.
             let _locked = lock();
             let object = |path: &Path| ObjectId::from_hex(path.file_stem()?.to_str()?);
             let is_orphan = |path: &&PathBuf| !object(path).is_some_and(|object| is_needed(&object));
-            orphans(dir)?.iter().filter(is_orphan).try_for_each(fs::remove_file)
+            find_orphans(dir)?.iter().filter(is_orphan).try_for_each(fs::remove_file)
         })
     }
 
@@ -207,8 +207,8 @@ impl Files {
             let bytes = fs::read(path)?;
             let entry = verify_checksum(&bytes).and_then(|bytes| postcard::from_bytes::<EntryOnDisk>(bytes).ok());
             let Some(entry) = entry.and_then(|entry| entry.into_entry(now)) else { return Ok(None) };
-            let len = fs::metadata(self.object(&entry.object))?.len();
-            Ok(Some(entry).filter(|it| len == it.size && self.entry(&it.object, &it.key) == path))
+            let len = fs::metadata(self.object_path(&entry.object))?.len();
+            Ok(Some(entry).filter(|it| len == it.size && self.entry_path(&it.object, &it.key) == path))
         };
         read().or_else(|error| if is_lost(&error) { Ok(None) } else { Err(error) })
     }
@@ -229,7 +229,7 @@ impl Files {
 }
 
 /// Returns the objects and `.groups` files in a directory that have no entry file.
-fn orphans(dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn find_orphans(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(dir)?.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>()?;
     let (entries, others): (Vec<_>, Vec<_>) =
         paths.into_iter().partition(|path| path.extension().is_some_and(|extension| extension == "entry"));
@@ -280,7 +280,7 @@ impl NewFile {
 
 /// Opens a regular file for reading. Refuses to follow a symbolic link, which an attacker could have planted.
 pub(super) fn open_plain(path: &Path) -> io::Result<File> {
-    let file = options().read(true).open(path).inspect(without_access_times)?;
+    let file = open_options().read(true).open(path).inspect(without_access_times)?;
     match file.metadata()?.is_file() {
         true => Ok(file),
         false => Err(ErrorKind::InvalidInput.into()),
@@ -288,12 +288,12 @@ pub(super) fn open_plain(path: &Path) -> io::Result<File> {
 }
 
 /// Number of threads that delete files in parallel.
-const REMOVERS: usize = 8;
+const REMOVAL_THREADS: usize = 8;
 
 /// Deletes files, ignoring errors. Deletions run in parallel because each one waits for the disk.
 pub(super) fn remove_all(paths: &[PathBuf]) {
     let remove = |paths: &[PathBuf]| paths.iter().for_each(|path| drop(fs::remove_file(path)));
-    let mut parts = paths.chunks(paths.len().div_ceil(REMOVERS).max(1));
+    let mut parts = paths.chunks(paths.len().div_ceil(REMOVAL_THREADS).max(1));
     let own = parts.next().unwrap_or_default();
     thread::scope(|scope| {
         for part in parts {
@@ -312,12 +312,12 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Creates a file for reading and writing. Fails if the file already exists.
 pub(super) fn create_new(path: &Path) -> io::Result<File> {
-    options().read(true).write(true).create_new(true).open(path).inspect(without_access_times)
+    open_options().read(true).write(true).create_new(true).open(path).inspect(without_access_times)
 }
 
 /// Opens an existing file for reading and writing.
 pub(super) fn open_for_writing(path: &Path) -> io::Result<File> {
-    options().read(true).write(true).open(path).inspect(without_access_times)
+    open_options().read(true).write(true).open(path).inspect(without_access_times)
 }
 
 /// Disables access time updates, which would cause a disk write for every response. Errors are ignored, because only a
@@ -327,7 +327,7 @@ fn without_access_times(file: &File) {
 }
 
 /// Returns open options that create files with mode 0600 and do not follow symbolic links.
-pub(super) fn options() -> OpenOptions {
+pub(super) fn open_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600).custom_flags(i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or(0));
     options
@@ -341,7 +341,7 @@ fn make_dir(path: &Path) -> Result<(), Fault> {
         .map_err(|e| io_fault("create the directory", path, &e))
 }
 
-fn io_fault(what: &str, path: &Path, error: &io::Error) -> Fault {
+fn io_fault(operation: &str, path: &Path, error: &io::Error) -> Fault {
     let advice = match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
             "the file system is read-only. Mount it read-write, add the path to ReadWritePaths= in the systemd \
@@ -353,7 +353,10 @@ fn io_fault(what: &str, path: &Path, error: &io::Error) -> Fault {
         ErrorKind::PermissionDenied => "make the user that runs imirror its owner",
         _ => "fix the error",
     };
-    Fault::disk(format!("cannot {what} {}: {advice}, or set `cache_dir` to another directory", path.display()), error)
+    Fault::disk(
+        format!("cannot {operation} {}: {advice}, or set `cache_dir` to another directory", path.display()),
+        error,
+    )
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::content::KeyHash;
 
 /// The filter takes 2 MiB. With a million keys, its false positive rate is about one in sixteen.
-const BITS: usize = 1 << 24;
+const FILTER_BITS: usize = 1 << 24;
 
 /// A Bloom filter of the keys in the index. Keys are never removed.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(super) struct BloomFilter {
 impl BloomFilter {
     /// Creates an empty filter. Set `is_complete` if the index is empty too.
     pub(super) fn new(is_complete: bool) -> Self {
-        let words = (0..BITS / 64).map(|_| AtomicU64::new(0)).collect();
+        let words = (0..FILTER_BITS / 64).map(|_| AtomicU64::new(0)).collect();
         Self { words, is_complete: is_complete.into() }
     }
 
@@ -31,12 +31,12 @@ impl BloomFilter {
     }
 
     /// Records that all keys in the index have been added, which enables `is_definitely_absent`.
-    pub(super) fn complete(&self) {
+    pub(super) fn mark_complete(&self) {
         self.is_complete.store(true, Ordering::Release);
     }
 
     /// Records that the index may again contain keys that have not been added.
-    pub(super) fn reopen(&self) {
+    pub(super) fn mark_incomplete(&self) {
         self.is_complete.store(false, Ordering::Release);
     }
 
@@ -68,7 +68,7 @@ mod tests {
         let filter = BloomFilter::new(false);
         assert!(!filter.is_definitely_absent(&key(0)), "nobody knows yet");
         (0..100_000).for_each(|number| filter.add(&key(number)));
-        filter.complete();
+        filter.mark_complete();
         assert!((0..100_000).all(|number| !filter.is_definitely_absent(&key(number))));
         let lacking = (100_000..200_000).filter(|number| filter.is_definitely_absent(&key(*number))).count();
         assert!(lacking > 99_000, "{lacking}");

@@ -6,12 +6,12 @@ use blake3::hazmat::{ChainingValue, HasherExt, Mode, merge_subtrees_non_root, me
 use super::ObjectId;
 
 /// Group size in bytes. It must be a power-of-two multiple of BLAKE3's 1 KiB chunk size.
-pub(super) const GROUP: u64 = imirror_protocol::transfer::GROUP;
+pub(super) const GROUP_BYTES: u64 = imirror_protocol::transfer::GROUP_BYTES;
 
 /// Returns the number of groups in `len` bytes. An object of at most one group has no list and is verified by its plain
 /// hash.
-pub(super) fn count(len: u64) -> u64 {
-    len.div_ceil(GROUP)
+pub(super) fn group_count(len: u64) -> u64 {
+    len.div_ceil(GROUP_BYTES)
 }
 
 /// The chaining value of the group with this index.
@@ -22,7 +22,7 @@ pub(super) fn chaining_value(index: u64, bytes: &[u8]) -> ChainingValue {
 /// Returns the chaining value of a group that is split across several buffers.
 pub(super) fn chaining_value_of<'a>(index: u64, parts: impl IntoIterator<Item = &'a [u8]>) -> ChainingValue {
     let mut hasher = blake3::Hasher::new();
-    hasher.set_input_offset(index * GROUP);
+    hasher.set_input_offset(index * GROUP_BYTES);
     for part in parts {
         hasher.update(part);
     }
@@ -30,10 +30,10 @@ pub(super) fn chaining_value_of<'a>(index: u64, parts: impl IntoIterator<Item = 
 }
 
 /// Computes an object's hash from the chaining values of all its groups. Returns `None` for fewer than two groups.
-pub(super) fn root(values: &[ChainingValue]) -> Option<ObjectId> {
+pub(super) fn root_hash(values: &[ChainingValue]) -> Option<ObjectId> {
     (values.len() >= 2).then(|| {
         let (left, right) = values.split_at(left_len(values.len()));
-        ObjectId(*merge_subtrees_root(&subtree(left), &subtree(right), Mode::Hash).as_bytes())
+        ObjectId(*merge_subtrees_root(&subtree_hash(left), &subtree_hash(right), Mode::Hash).as_bytes())
     })
 }
 
@@ -51,17 +51,17 @@ impl GroupList {
     /// an empty list. This also verifies `size`, except for the length of the last group, which is verified together
     /// with that group.
     pub fn new(object: ObjectId, size: u64, values: Vec<ChainingValue>) -> Option<Self> {
-        let right = match count(size) {
+        let right = match group_count(size) {
             0 => values.is_empty() && object.0 == *blake3::hash(&[]).as_bytes(),
             1 => values.is_empty(),
-            groups => values.len() as u64 == groups && root(&values) == Some(object),
+            groups => values.len() as u64 == groups && root_hash(&values) == Some(object),
         };
         right.then_some(Self { object, size, values })
     }
 
     /// Returns the number of values in the list for an object of `size` bytes.
     pub fn len_of(size: u64) -> u64 {
-        if size > GROUP { count(size) } else { 0 }
+        if size > GROUP_BYTES { group_count(size) } else { 0 }
     }
 
     pub fn object(&self) -> ObjectId {
@@ -75,13 +75,13 @@ impl GroupList {
 
     /// Returns whether `bytes` is the complete and correct content of the group at `index`.
     pub fn verify_group(&self, index: u64, bytes: &[u8]) -> bool {
-        let Some(length) = index.checked_mul(GROUP).and_then(|start| self.size.checked_sub(start)) else {
+        let Some(length) = index.checked_mul(GROUP_BYTES).and_then(|start| self.size.checked_sub(start)) else {
             return false;
         };
-        if bytes.is_empty() || bytes.len() as u64 != length.min(GROUP) {
+        if bytes.is_empty() || bytes.len() as u64 != length.min(GROUP_BYTES) {
             return false;
         }
-        if self.size <= GROUP {
+        if self.size <= GROUP_BYTES {
             return blake3::hash(bytes).as_bytes() == &self.object.0;
         }
         let value = usize::try_from(index).ok().and_then(|index| self.values.get(index));
@@ -89,12 +89,12 @@ impl GroupList {
     }
 }
 
-fn subtree(values: &[ChainingValue]) -> ChainingValue {
+fn subtree_hash(values: &[ChainingValue]) -> ChainingValue {
     match values {
         [one] => *one,
         _ => {
             let (left, right) = values.split_at(left_len(values.len()));
-            merge_subtrees_non_root(&subtree(left), &subtree(right), Mode::Hash)
+            merge_subtrees_non_root(&subtree_hash(left), &subtree_hash(right), Mode::Hash)
         }
     }
 }
@@ -112,12 +112,15 @@ mod tests {
     fn root_of_chaining_values_equals_plain_hash() {
         for len in [65_537, 100_000, 131_072, 131_073, 196_608, 262_144, 262_145, 1_000_003] {
             let content: Vec<u8> = (0..len).map(|i| (i * 31 % 253) as u8).collect();
-            let values: Vec<_> =
-                content.chunks(GROUP as usize).enumerate().map(|(i, group)| chaining_value(i as u64, group)).collect();
-            assert_eq!(values.len() as u64, count(len as u64));
-            assert_eq!(root(&values).unwrap().0, *blake3::hash(&content).as_bytes(), "{len}");
+            let values: Vec<_> = content
+                .chunks(GROUP_BYTES as usize)
+                .enumerate()
+                .map(|(i, group)| chaining_value(i as u64, group))
+                .collect();
+            assert_eq!(values.len() as u64, group_count(len as u64));
+            assert_eq!(root_hash(&values).unwrap().0, *blake3::hash(&content).as_bytes(), "{len}");
         }
-        assert_eq!(root(&[]), None);
-        assert_eq!(root(&[[0; 32]]), None);
+        assert_eq!(root_hash(&[]), None);
+        assert_eq!(root_hash(&[[0; 32]]), None);
     }
 }

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use sha2::digest::DynDigest;
 use sha2::digest::consts::U32;
 
-use super::groups::{self, GROUP};
+use super::groups::{self, GROUP_BYTES};
 use crate::content::{Algorithm, Digest};
 use crate::family::FilezHasher;
 
 #[allow(clippy::cast_possible_truncation)] // It is 64 KiB.
-const GROUP_LEN: usize = GROUP as usize;
+const GROUP_LEN: usize = GROUP_BYTES as usize;
 
 /// The hashing state of a download.
 #[derive(Default)]
@@ -26,13 +26,13 @@ pub(super) struct ContentHasher {
 }
 
 impl ContentHasher {
-    pub(super) fn of(digest: Option<&Digest>) -> Self {
+    pub(super) fn for_digest(digest: Option<&Digest>) -> Self {
         Self { digest: digest.map(|digest| DigestHasher::new(digest.algorithm())), ..Self::default() }
     }
 
     /// Returns the offset up to which the content has been hashed, rounded up to a whole group.
-    pub(super) fn end(&self) -> u64 {
-        self.values.len() as u64 * GROUP
+    pub(super) fn hashed_len(&self) -> u64 {
+        self.values.len() as u64 * GROUP_BYTES
     }
 
     /// Hashes the next group, which is split across `parts`.
@@ -43,7 +43,7 @@ impl ContentHasher {
         }
     }
 
-    /// Hashes every complete group in `parts`, which must start at [`Self::end`].
+    /// Hashes every complete group in `parts`, which must start at [`Self::hashed_len`].
     pub(super) fn add_groups(&mut self, parts: &[Bytes]) {
         let (mut group, mut missing) = (Vec::new(), GROUP_LEN);
         for mut part in parts.iter().map(|part| &part[..]) {
@@ -65,7 +65,7 @@ impl ContentHasher {
     pub(super) fn read_next(&mut self, file: &File, len: u64) -> io::Result<()> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.resize(usize::try_from(len).unwrap_or(GROUP_LEN), 0);
-        file.read_exact_at(&mut buffer, self.end())?;
+        file.read_exact_at(&mut buffer, self.hashed_len())?;
         self.add(&[&buffer]);
         self.buffer = buffer;
         Ok(())

@@ -23,19 +23,19 @@ pub struct HotObject {
 
 impl HotObject {
     pub(super) fn new(entry: Arc<Entry>, blob: Arc<Blob>) -> Arc<Self> {
-        blob.names().fetch_add(1, Ordering::Relaxed);
+        blob.name_count().fetch_add(1, Ordering::Relaxed);
         Arc::new(Self { entry, blob })
     }
 
     /// Returns whether the object has readers. Other hot entries that share the object do not count.
     pub(super) fn is_in_use(&self) -> bool {
-        Arc::strong_count(&self.blob) > self.blob.names().load(Ordering::Relaxed)
+        Arc::strong_count(&self.blob) > self.blob.name_count().load(Ordering::Relaxed)
     }
 }
 
 impl Drop for HotObject {
     fn drop(&mut self) {
-        self.blob.names().fetch_sub(1, Ordering::Relaxed);
+        self.blob.name_count().fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -47,6 +47,6 @@ pub(super) struct HotWeighter {
 
 impl quick_cache::Weighter<KeyHash, Arc<HotObject>> for HotWeighter {
     fn weight(&self, _: &KeyHash, hot: &Arc<HotObject>) -> u64 {
-        hot.blob.overhead() + if hot.blob.in_memory() { ENTRY_WEIGHT } else { self.open_file }
+        hot.blob.memory_overhead() + if hot.blob.in_memory() { ENTRY_WEIGHT } else { self.open_file }
     }
 }

@@ -25,21 +25,23 @@ use super::object::{Entry, EntryOnDisk};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Clock;
-pub use shares::Share;
+pub use shares::UsageCategory;
 
-use database::{ENTRIES, OBJECTS, OpenDatabase, TOTALS, fault, open_or_replace, totals};
+use database::{
+    ENTRIES_TABLE, OBJECTS_TABLE, OpenDatabase, TOTALS_TABLE, database_fault, open_or_replace, read_totals,
+};
 use pending::PendingChanges;
 
 /// A change of the index.
 #[derive(Debug, Clone)]
-pub(super) enum Change {
+pub(super) enum IndexChange {
     Put(Arc<Entry>),
     /// Updates only the timestamps and the use count, provided that the key still refers to the same object.
     Touch(Arc<Entry>),
     Remove(KeyHash),
 }
 
-impl Change {
+impl IndexChange {
     fn key(&self) -> KeyHash {
         match self {
             Self::Put(entry) | Self::Touch(entry) => entry.key,
@@ -74,7 +76,7 @@ pub(super) struct Index {
     objects: AtomicU64,
     bytes: AtomicU64,
     /// Bytes used by container images, Python packages and OSTree content.
-    shares: Mutex<shares::Sums>,
+    shares: Mutex<shares::CategoryTotals>,
 }
 
 impl Index {
@@ -82,7 +84,7 @@ impl Index {
         let lacks_room =
             |error: &redb::Error| matches!(error, redb::Error::Io(e) if e.kind() == io::ErrorKind::StorageFull);
         let opened = open_or_replace(path, |error| !lacks_room(error));
-        let ((db, objects, bytes), is_lost) = opened.map_err(fault)?;
+        let ((db, objects, bytes), is_lost) = opened.map_err(database_fault)?;
         let index = Self {
             path: path.to_owned(),
             clock,
@@ -95,79 +97,79 @@ impl Index {
             bytes: bytes.into(),
             shares: Mutex::default(),
         };
-        index.read_shares();
+        index.read_usage_by_category();
         Ok(index)
     }
 
     /// Returns how many times the index has been lost. A rebuild records this count to detect a further loss.
-    pub(super) fn losses(&self) -> u64 {
+    pub(super) fn loss_count(&self) -> u64 {
         self.losses.load(Ordering::Relaxed)
     }
 
-    pub(super) fn objects(&self) -> u64 {
+    pub(super) fn object_count(&self) -> u64 {
         self.objects.load(Ordering::Relaxed)
     }
 
     /// Returns the total size of all objects in bytes, including those with pending entries.
-    pub(super) fn bytes(&self) -> u64 {
-        let pending = self.pending();
+    pub(super) fn total_bytes(&self) -> u64 {
+        let pending = self.lock_pending();
         self.bytes.load(Ordering::Relaxed) + pending.new_bytes()
     }
 
     /// Makes a change visible to lookups immediately.
-    pub(super) fn announce(&self, change: &Change) {
+    pub(super) fn announce(&self, change: &IndexChange) {
         match change {
-            Change::Put(entry) => {
+            IndexChange::Put(entry) => {
                 self.filter.add(&entry.key);
-                let is_waiting = self.pending().references(&entry.object);
+                let is_waiting = self.lock_pending().references_object(&entry.object);
                 // An additional key for an object that is already indexed uses no additional space.
-                let is_on_disk = !is_waiting && self.references(&entry.object);
-                self.pending().put(entry.clone(), is_on_disk);
+                let is_on_disk = !is_waiting && self.references_object(&entry.object);
+                self.lock_pending().put(entry.clone(), is_on_disk);
             }
-            Change::Remove(key) => self.pending().remove(*key),
-            Change::Touch(_) => {}
+            IndexChange::Remove(key) => self.lock_pending().remove(*key),
+            IndexChange::Touch(_) => {}
         }
     }
 
     /// Returns whether `entry` is still the pending entry for its key.
     pub(super) fn is_announced(&self, entry: &Arc<Entry>) -> bool {
-        matches!(self.pending().get(&entry.key), Some(Some(known)) if Arc::ptr_eq(known, entry))
+        matches!(self.lock_pending().get(&entry.key), Some(Some(existing)) if Arc::ptr_eq(existing, entry))
     }
 
     /// Returns whether the key has neither an entry nor a pending removal.
     pub(super) fn is_unknown(&self, key: &KeyHash) -> bool {
-        let is_pending = self.pending().get(key).is_some();
+        let is_pending = self.lock_pending().get(key).is_some();
         !is_pending && matches!(self.look_up(key), Ok(None))
     }
 
     /// The entries that are not on disk yet.
     pub(super) fn pending_entries(&self) -> Vec<Arc<Entry>> {
-        self.pending().entries().cloned().collect()
+        self.lock_pending().entries().cloned().collect()
     }
 
     /// The keys whose removal is not on disk yet.
     pub(super) fn pending_removals(&self) -> Vec<KeyHash> {
-        self.pending().removals().copied().collect()
+        self.lock_pending().removals().copied().collect()
     }
 
     /// Returns whether a removal of this key is pending.
     pub(super) fn is_being_removed(&self, key: &KeyHash) -> bool {
-        matches!(self.pending().get(key), Some(None))
+        matches!(self.lock_pending().get(key), Some(None))
     }
 
     /// Returns whether a pending entry refers to this object.
     pub(super) fn has_pending_reference(&self, object: &ObjectId) -> bool {
-        self.pending().references(object)
+        self.lock_pending().references_object(object)
     }
 
     /// Returns whether any entries are waiting to be written.
     pub(super) fn has_pending_entries(&self) -> bool {
-        self.pending().entries().next().is_some()
+        self.lock_pending().entries().next().is_some()
     }
 
     /// Number of changes that are not on disk yet.
     pub(super) fn pending_len(&self) -> usize {
-        self.pending().len()
+        self.lock_pending().len()
     }
 
     /// Returns true if the Bloom filter shows that the key has no entry. Does not access the disk.
@@ -177,17 +179,17 @@ impl Index {
 
     /// Records that all entries have been read since the start, which enables [`Self::is_definitely_absent`].
     pub(super) fn mark_fully_read(&self) {
-        self.filter.complete();
+        self.filter.mark_complete();
     }
 
     /// Returns the entry for a key. Blocks on the disk if the entry is not in redb's cache.
     pub(super) fn look_up(&self, key: &KeyHash) -> Result<Option<Arc<Entry>>, Fault> {
-        if let Some(pending) = self.pending().get(key) {
+        if let Some(pending) = self.lock_pending().get(key) {
             return Ok(pending.clone());
         }
-        self.read(|read| {
-            let bytes = read.open_table(ENTRIES)?.get(&key.0)?;
-            Ok(bytes.map(|bytes| self.decode(key, bytes.value())).transpose()?.flatten().map(Arc::new))
+        self.with_read_transaction(|read| {
+            let bytes = read.open_table(ENTRIES_TABLE)?.get(&key.0)?;
+            Ok(bytes.map(|bytes| self.decode_entry(key, bytes.value())).transpose()?.flatten().map(Arc::new))
         })
     }
 
@@ -196,21 +198,21 @@ impl Index {
     pub(super) fn check(&self, all: bool) -> Result<(), Fault> {
         // Object IDs are hashes, so if their sums over all references match in both tables, no reference is missing.
         let number = |object: &[u8; 32]| object.first_chunk().map_or(0, |half| u128::from_le_bytes(*half));
-        self.read(|read| {
+        self.with_read_transaction(|read| {
             let (mut count, mut bytes, mut names) = (0, 0_u64, 0u128);
-            for object in read.open_table(OBJECTS)?.iter()? {
-                let (object, known) = object?;
-                let (named, size) = known.value();
+            for object in read.open_table(OBJECTS_TABLE)?.iter()? {
+                let (object, existing) = object?;
+                let (named, size) = existing.value();
                 (count, bytes) = (count + 1, bytes.saturating_add(size));
                 names = names.wrapping_add(number(object.value()).wrapping_mul(named.into()));
             }
             if all {
-                for entry in read.open_table(ENTRIES)?.iter()? {
+                for entry in read.open_table(ENTRIES_TABLE)?.iter()? {
                     let (key, entry) = entry?;
-                    names = names.wrapping_sub(number(&parse(&KeyHash(*key.value()), entry.value())?.object.0));
+                    names = names.wrapping_sub(number(&parse_entry(&KeyHash(*key.value()), entry.value())?.object.0));
                 }
             }
-            match totals(read)? == (count, bytes) && (!all || names == 0) {
+            match read_totals(read)? == (count, bytes) && (!all || names == 0) {
                 true => Ok(()),
                 false => Err(redb::Error::Corrupted("its totals are incorrect".into())),
             }
@@ -220,18 +222,18 @@ impl Index {
     /// Calls `each` for the entries in key order, starting at `from` and wrapping around, until it returns false or all
     /// entries have been visited. Keys with pending changes are skipped.
     pub(super) fn walk(&self, from: KeyHash, mut each: impl FnMut(Arc<Entry>) -> bool) -> Result<(), Fault> {
-        self.read(|read| {
-            let entries = read.open_table(ENTRIES)?;
+        self.with_read_transaction(|read| {
+            let entries = read.open_table(ENTRIES_TABLE)?;
             let tail = entries.range::<&[u8; 16]>(&from.0..)?;
             let head = entries.range::<&[u8; 16]>(..&from.0)?;
             for item in tail.chain(head) {
                 let (key, value) = item?;
                 let key = KeyHash(*key.value());
                 self.filter.add(&key);
-                if self.pending().get(&key).is_some() {
+                if self.lock_pending().get(&key).is_some() {
                     continue;
                 }
-                if let Some(entry) = self.decode(&key, value.value())?
+                if let Some(entry) = self.decode_entry(&key, value.value())?
                     && !each(Arc::new(entry))
                 {
                     break;
@@ -242,7 +244,7 @@ impl Index {
     }
 
     /// Returns up to `most` entries in key order, starting at `from`.
-    pub(super) fn page(&self, from: KeyHash, most: usize) -> Result<Vec<Arc<Entry>>, Fault> {
+    pub(super) fn read_page(&self, from: KeyHash, most: usize) -> Result<Vec<Arc<Entry>>, Fault> {
         let mut page = Vec::with_capacity(most);
         self.walk(from, |entry| {
             // Stop when the walk wraps around.
@@ -255,78 +257,83 @@ impl Index {
         Ok(page)
     }
 
-    fn read<T>(&self, mut work: impl FnMut(&ReadTransaction) -> Result<T, redb::Error>) -> Result<T, Fault> {
-        self.with_db(|db| work(&db.begin_read()?), || self.committing())
+    fn with_read_transaction<T>(
+        &self,
+        mut work: impl FnMut(&ReadTransaction) -> Result<T, redb::Error>,
+    ) -> Result<T, Fault> {
+        self.with_db(|db| work(&db.begin_read()?), || self.lock_commits())
     }
 
     /// Writes a batch durably and returns the files that are no longer needed.
-    pub(super) fn commit(&self, batch: &[Change]) -> Result<UnreferencedFiles, Fault> {
+    pub(super) fn commit(&self, batch: &[IndexChange]) -> Result<UnreferencedFiles, Fault> {
         // Do not attempt a write on a read-only file system. After the failure redb would have to be reopened, which is
         // impossible there, and all lookups would fail.
         rustix::fs::access(&self.path, Access::WRITE_OK)
             .or_else(|error| if error == Errno::ROFS { Err(error) } else { Ok(()) })
             .map_err(|error| Fault::disk("the index", &error.into()))?;
         let mut superfluous = {
-            let _one_at_a_time = self.committing();
+            let _one_at_a_time = self.lock_commits();
             let committed = self.with_db(|db| self.commit_to(db, batch), || ());
             committed.inspect_err(|_| self.reopen_after_failure())?
         };
         // Keep an object that a later change in the same batch has added again.
-        let put = |change: &Change| if let Change::Put(entry) = change { Some(entry.object) } else { None };
+        let put = |change: &IndexChange| if let IndexChange::Put(entry) = change { Some(entry.object) } else { None };
         let again: HashSet<ObjectId> = batch.iter().filter_map(put).collect();
-        superfluous.objects.retain(|object| !again.contains(object) || !self.references(object));
+        superfluous.objects.retain(|object| !again.contains(object) || !self.references_object(object));
         // Sorting groups the deletions by directory.
         superfluous.entries.sort_unstable();
         superfluous.objects.sort_unstable();
         Ok(superfluous)
     }
 
-    fn committing(&self) -> MutexGuard<'_, ()> {
+    fn lock_commits(&self) -> MutexGuard<'_, ()> {
         self.committing.lock()
     }
 
-    fn commit_to(&self, db: &Database, batch: &[Change]) -> Result<UnreferencedFiles, redb::Error> {
+    fn commit_to(&self, db: &Database, batch: &[IndexChange]) -> Result<UnreferencedFiles, redb::Error> {
         let mut superfluous = UnreferencedFiles::default();
         let mut write = db.begin_write()?;
         write.set_quick_repair(true);
-        let (mut count, mut bytes) = (self.objects(), self.bytes.load(Ordering::Relaxed));
-        let mut shares = shares::ShareDeltas::default();
+        let (mut count, mut bytes) = (self.object_count(), self.bytes.load(Ordering::Relaxed));
+        let mut shares = shares::CategoryDeltas::default();
         let sums;
         // Records the objects that are added (true) or removed (false), in order.
         let mut moved = Vec::with_capacity(batch.len());
         {
-            let mut entries = write.open_table(ENTRIES)?;
-            let mut objects = write.open_table(OBJECTS)?;
+            let mut entries = write.open_table(ENTRIES_TABLE)?;
+            let mut objects = write.open_table(OBJECTS_TABLE)?;
             for change in batch {
                 let key = change.key();
-                let old =
-                    |value: Option<AccessGuard<'_, &[u8]>>| value.map(|value| parse(&key, value.value())).transpose();
+                let old = |value: Option<AccessGuard<'_, &[u8]>>| {
+                    value.map(|value| parse_entry(&key, value.value())).transpose()
+                };
                 let old = match change {
-                    Change::Touch(entry) => {
-                        let known = old(entries.get(&key.0)?)?.and_then(|known| known.into_entry(self.clock.now()));
-                        if let Some(known) = known.filter(|known| known.object == entry.object) {
-                            known.merge_usage(entry);
-                            entries.insert(&key.0, &encode(&known)?[..])?;
+                    IndexChange::Touch(entry) => {
+                        let existing =
+                            old(entries.get(&key.0)?)?.and_then(|existing| existing.into_entry(self.clock.now()));
+                        if let Some(existing) = existing.filter(|existing| existing.object == entry.object) {
+                            existing.merge_usage(entry);
+                            entries.insert(&key.0, &encode_entry(&existing)?[..])?;
                         }
                         continue;
                     }
-                    Change::Put(entry) => {
+                    IndexChange::Put(entry) => {
                         self.filter.add(&key);
-                        let value = encode(entry)?;
+                        let value = encode_entry(entry)?;
                         let old = old(entries.insert(&key.0, &value[..])?)?;
                         let named = objects.get(&entry.object.0)?.map(|v| v.value().0);
                         if named.is_none() {
                             (count, bytes) = (count + 1, bytes + entry.size);
-                            shares.add(entry.url.as_str(), signed(entry.size));
+                            shares.add(entry.url.as_str(), to_i64(entry.size));
                         }
                         objects.insert(&entry.object.0, (named.unwrap_or(0) + 1, entry.size))?;
                         moved.push((entry.object, true));
                         old
                     }
-                    Change::Remove(_) => old(entries.remove(&key.0)?)?,
+                    IndexChange::Remove(_) => old(entries.remove(&key.0)?)?,
                 };
                 let Some(old) = old else { continue };
-                let same_object = matches!(change, Change::Put(entry) if entry.object == old.object);
+                let same_object = matches!(change, IndexChange::Put(entry) if entry.object == old.object);
                 if !same_object {
                     superfluous.entries.push((old.object, key));
                 }
@@ -334,20 +341,20 @@ impl Index {
                 if named <= 1 {
                     objects.remove(&old.object.0)?;
                     (count, bytes) = (count.saturating_sub(1), bytes.saturating_sub(old.size));
-                    shares.add(&old.url, -signed(old.size));
+                    shares.add(&old.url, -to_i64(old.size));
                     superfluous.objects.push(old.object);
                     moved.push((old.object, false));
                 } else {
                     objects.insert(&old.object.0, (named - 1, old.size))?;
                 }
             }
-            let mut totals = write.open_table(TOTALS)?;
+            let mut totals = write.open_table(TOTALS_TABLE)?;
             totals.insert("objects", count)?;
             totals.insert("bytes", bytes)?;
             sums = shares.write(&mut totals)?;
         }
         write.commit()?;
-        let mut pending = self.pending();
+        let mut pending = self.lock_pending();
         moved.iter().for_each(|(object, has_come)| pending.is_on_disk(object, *has_come));
         self.objects.store(count, Ordering::Relaxed);
         self.bytes.store(bytes, Ordering::Relaxed);
@@ -356,12 +363,12 @@ impl Index {
     }
 
     /// Removes the batch's changes from the pending set, except for keys that have since changed again.
-    pub(super) fn clear_pending(&self, batch: &[Change]) {
-        let mut pending = self.pending();
+    pub(super) fn clear_pending(&self, batch: &[IndexChange]) {
+        let mut pending = self.lock_pending();
         for change in batch {
             let done = match (change, pending.get(&change.key())) {
-                (Change::Put(entry), Some(Some(newest))) => Arc::ptr_eq(entry, newest),
-                (Change::Remove(_), Some(None)) => true,
+                (IndexChange::Put(entry), Some(Some(newest))) => Arc::ptr_eq(entry, newest),
+                (IndexChange::Remove(_), Some(None)) => true,
                 _ => false,
             };
             if done {
@@ -371,40 +378,40 @@ impl Index {
     }
 
     /// Returns whether any key in the on-disk index refers to `object`. Returns true if the index cannot be read.
-    pub(super) fn references(&self, object: &ObjectId) -> bool {
+    pub(super) fn references_object(&self, object: &ObjectId) -> bool {
         !matches!(self.key_count(object), Ok(0))
     }
 
     /// Returns the number of keys on disk that refer to `object`. Pending changes are not counted.
     pub(super) fn key_count(&self, object: &ObjectId) -> Result<u64, Fault> {
-        self.read(|read| {
-            let objects = read.open_table(OBJECTS)?;
+        self.with_read_transaction(|read| {
+            let objects = read.open_table(OBJECTS_TABLE)?;
             Ok(objects.get(&object.0)?.map_or(0, |v| v.value().0.into()))
         })
     }
 
     /// Decodes an entry. Returns `None` if this version cannot use it.
-    fn decode(&self, key: &KeyHash, bytes: &[u8]) -> Result<Option<Entry>, redb::Error> {
-        Ok(parse(key, bytes)?.into_entry(self.clock.now()))
+    fn decode_entry(&self, key: &KeyHash, bytes: &[u8]) -> Result<Option<Entry>, redb::Error> {
+        Ok(parse_entry(key, bytes)?.into_entry(self.clock.now()))
     }
 
-    fn pending(&self) -> MutexGuard<'_, PendingChanges> {
+    fn lock_pending(&self) -> MutexGuard<'_, PendingChanges> {
         self.pending.lock()
     }
 }
 
-fn signed(bytes: u64) -> i64 {
+fn to_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-fn encode(entry: &Entry) -> Result<Vec<u8>, redb::Error> {
+fn encode_entry(entry: &Entry) -> Result<Vec<u8>, redb::Error> {
     let entry = postcard::to_allocvec(&EntryOnDisk::from(entry));
     entry.map(|entry| with_checksum(&entry)).map_err(|e| redb::Error::Io(io::Error::other(e)))
 }
 
 /// Parses an entry and verifies its checksum, if it has one. Earlier versions write no checksum and ignore trailing
 /// bytes.
-fn parse(key: &KeyHash, bytes: &[u8]) -> Result<EntryOnDisk, redb::Error> {
+fn parse_entry(key: &KeyHash, bytes: &[u8]) -> Result<EntryOnDisk, redb::Error> {
     let parsed = postcard::take_from_bytes::<EntryOnDisk>(bytes).ok();
     let is_right = |(entry, rest): &(EntryOnDisk, &[u8])| {
         entry.key == *key && (rest.is_empty() || verify_checksum(bytes).is_some())

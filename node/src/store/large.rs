@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 
 use super::Entry;
-use super::index::Change;
+use super::index::IndexChange;
 use crate::content::KeyHash;
 
 /// Minimum size of a large object, in bytes. Most packages are less than a tenth of this size.
@@ -21,15 +21,15 @@ const KEYS_MAX: usize = 64 * 1024;
 pub(super) struct LargeObjects(Mutex<BTreeSet<KeyHash>>);
 
 impl LargeObjects {
-    pub(super) fn follow(&self, change: &Change) {
+    pub(super) fn apply_change(&self, change: &IndexChange) {
         match change {
-            Change::Put(entry) => self.stored(entry),
-            Change::Remove(key) => drop(self.0.lock().remove(key)),
-            Change::Touch(_) => {}
+            IndexChange::Put(entry) => self.record_stored(entry),
+            IndexChange::Remove(key) => drop(self.0.lock().remove(key)),
+            IndexChange::Touch(_) => {}
         }
     }
 
-    pub(super) fn stored(&self, entry: &Entry) {
+    pub(super) fn record_stored(&self, entry: &Entry) {
         if entry.size >= LARGE_BYTES_MIN {
             let mut keys = self.0.lock();
             if keys.len() < KEYS_MAX {

@@ -15,9 +15,9 @@ use crate::os::mapping::Mapping;
 #[derive(Default)]
 pub(super) struct LazyFile {
     /// The first piece, while the file does not exist.
-    first: Mutex<Bytes>,
+    first_bytes: Mutex<Bytes>,
     /// Held while the file is being created, which can be slow. Readers do not take this lock.
-    making: Mutex<()>,
+    creation_lock: Mutex<()>,
     made: OnceLock<CreatedFile>,
 }
 
@@ -50,9 +50,9 @@ impl LazyFile {
 
     /// Keeps the first piece in memory. Returns false if a piece is already held, or the file exists or is being
     /// created.
-    pub(super) fn hold(&self, piece: &Bytes) -> bool {
-        let Some(_nobody_makes_it) = self.making.try_lock() else { return false };
-        let mut first = self.first();
+    pub(super) fn buffer_in_memory(&self, piece: &Bytes) -> bool {
+        let Some(_nobody_makes_it) = self.creation_lock.try_lock() else { return false };
+        let mut first = self.lock_first_bytes();
         let holds = self.made.get().is_none() && first.is_empty();
         if holds {
             *first = piece.clone();
@@ -72,7 +72,7 @@ impl LazyFile {
         if let Some(made) = self.made.get() {
             return Ok(made);
         }
-        let first = self.first().clone();
+        let first = self.lock_first_bytes().clone();
         let made = make(&first)?;
         let made = self.made.get_or_init(|| made);
         // Drop the piece only after the file is visible, so that readers always find one of the two.
@@ -83,7 +83,7 @@ impl LazyFile {
     /// Returns received bytes without blocking, or `None` if they must be read from the file.
     pub(super) fn ready_bytes(&self, range: Range<u64>) -> Option<Bytes> {
         if self.made.get().is_none() {
-            let first = self.first();
+            let first = self.lock_first_bytes();
             if let (Ok(start), Ok(end)) = (usize::try_from(range.start), usize::try_from(range.end))
                 && start <= end
                 && end <= first.len()
@@ -96,16 +96,16 @@ impl LazyFile {
 
     /// Drops the piece that is held in memory.
     pub(super) fn clear(&self) {
-        *self.first() = Bytes::new();
+        *self.lock_first_bytes() = Bytes::new();
     }
 
     /// Prevents the file from being created while the guard is held.
     pub(super) fn block_creation(&self) -> MutexGuard<'_, ()> {
-        self.making.lock()
+        self.creation_lock.lock()
     }
 
-    fn first(&self) -> MutexGuard<'_, Bytes> {
-        self.first.lock()
+    fn lock_first_bytes(&self) -> MutexGuard<'_, Bytes> {
+        self.first_bytes.lock()
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
     use std::io::Write;
 
-    fn made(first: &[u8]) -> io::Result<CreatedFile> {
+    fn create_file(first: &[u8]) -> io::Result<CreatedFile> {
         let mut file = tempfile::tempfile()?;
         file.write_all(first)?;
         file.set_len(10)?;
@@ -126,8 +126,8 @@ mod tests {
         let late = LazyFile::default();
         assert!(late.ready_bytes(0..1).is_none() && late.get().is_none());
         let piece = Bytes::from_static(b"01234");
-        assert!(late.hold(&piece));
-        assert!(!late.hold(&piece), "it is held already");
+        assert!(late.buffer_in_memory(&piece));
+        assert!(!late.buffer_in_memory(&piece), "it is held already");
         let held = late.ready_bytes(1..3).unwrap();
         assert_eq!((&held[..], held.as_ptr()), (&b"12"[..], piece[1..].as_ptr()), "without a copy");
         assert!(late.ready_bytes(1..6).is_none(), "it has not come");
@@ -135,11 +135,11 @@ mod tests {
         assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "nothing is lost");
         late.get_or_create(|first| {
             assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "nobody waits for the disk");
-            assert!(!late.hold(&piece), "it would miss the file");
-            made(first)
+            assert!(!late.buffer_in_memory(&piece), "it would miss the file");
+            create_file(first)
         })
         .unwrap();
-        assert!(!late.hold(&piece));
+        assert!(!late.buffer_in_memory(&piece));
         late.get_or_create(|_| panic!("it is made once")).unwrap();
         assert_eq!(late.ready_bytes(1..3).unwrap(), "12");
         assert_eq!(held, "12");
@@ -148,9 +148,9 @@ mod tests {
     #[test]
     fn dropped_piece_can_be_replaced() {
         let late = LazyFile::default();
-        assert!(late.hold(&Bytes::from_static(b"a")));
+        assert!(late.buffer_in_memory(&Bytes::from_static(b"a")));
         late.clear();
-        assert!(late.hold(&Bytes::from_static(b"b")));
+        assert!(late.buffer_in_memory(&Bytes::from_static(b"b")));
         assert_eq!(late.ready_bytes(0..1).unwrap(), "b");
     }
 }

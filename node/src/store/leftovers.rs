@@ -9,7 +9,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::files::{self, Files};
+use super::files::{self, CacheFiles};
 use super::{KeyHash, Store};
 use crate::os::clock::Timestamp;
 
@@ -18,37 +18,37 @@ const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The downloads that have files, by their keys.
 #[derive(Debug, Default)]
-pub(super) struct Partials {
+pub(super) struct PartialFiles {
     /// Keys of the downloads that have a journal.
     journalled: HashSet<KeyHash>,
     /// Number of `KeyGuard` guards for each key.
     in_use: HashMap<KeyHash, usize>,
-    left: HashMap<KeyHash, Leftover>,
+    suspended: HashMap<KeyHash, SuspendedPartial>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Leftover {
+struct SuspendedPartial {
     /// Bytes on disk.
     bytes: u64,
     /// When the file was last written, or the Unix epoch if it has no journal.
     written_at: Timestamp,
 }
 
-impl Partials {
+impl PartialFiles {
     /// Scans `partial/` and deletes files that cannot be resumed. No download may be using the directory.
-    pub(super) fn open(files: &Files) -> Self {
-        let mut partials = Self { journalled: files.journals().collect(), ..Self::default() };
+    pub(super) fn open(files: &CacheFiles) -> Self {
+        let mut partials = Self { journalled: files.journal_keys().collect(), ..Self::default() };
         for file in fs::read_dir(files.path("partial")).into_iter().flatten().flatten() {
             let (name, path) = (file.file_name(), file.path());
             let key = name.to_str().and_then(|name| KeyHash::from_hex(name.strip_suffix(".journal").unwrap_or(name)));
             match key {
-                Some(key) if partials.contains(&key) && files.partial(&key).exists() => {
-                    partials.record_leftover(files, key)
+                Some(key) if partials.contains(&key) && files.partial_path(&key).exists() => {
+                    partials.record_suspended(files, key)
                 }
                 _ => drop(fs::remove_file(path)),
             }
         }
-        partials.journalled.retain(|key| partials.left.contains_key(key));
+        partials.journalled.retain(|key| partials.suspended.contains_key(key));
         partials
     }
 
@@ -66,21 +66,24 @@ impl Partials {
     }
 
     /// Bytes of all leftovers.
-    pub(super) fn leftover_bytes(&self) -> u64 {
-        self.left.values().map(|leftover| leftover.bytes).sum()
+    pub(super) fn suspended_bytes(&self) -> u64 {
+        self.suspended.values().map(|leftover| leftover.bytes).sum()
     }
 
     /// Records the key's partial file, if there is one, as a leftover.
-    fn record_leftover(&mut self, files: &Files, key: KeyHash) {
-        let Ok(meta) = fs::symlink_metadata(files.partial(&key)) else { return };
+    fn record_suspended(&mut self, files: &CacheFiles, key: KeyHash) {
+        let Ok(meta) = fs::symlink_metadata(files.partial_path(&key)) else { return };
         let written = meta.modified().ok().filter(|_| self.contains(&key));
         let since = written.and_then(|at| at.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
         let written_at = Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-        self.left.insert(key, Leftover { bytes: meta.blocks() * 512, written_at });
+        self.suspended.insert(key, SuspendedPartial { bytes: meta.blocks() * 512, written_at });
     }
 
-    fn oldest(&self) -> Option<(KeyHash, Leftover)> {
-        self.left.iter().min_by_key(|(key, leftover)| (leftover.written_at, key.0)).map(|(key, left)| (*key, *left))
+    fn oldest_suspended(&self) -> Option<(KeyHash, SuspendedPartial)> {
+        self.suspended
+            .iter()
+            .min_by_key(|(key, leftover)| (leftover.written_at, key.0))
+            .map(|(key, left)| (*key, *left))
     }
 }
 
@@ -92,27 +95,27 @@ pub(super) struct KeyGuard {
 
 impl Drop for KeyGuard {
     fn drop(&mut self) {
-        let mut partials = self.store.partials();
+        let mut partials = self.store.lock_partials();
         let others = partials.in_use.get(&self.key).map_or(0, |count| count - 1);
         if others > 0 {
             partials.in_use.insert(self.key, others);
         } else {
             partials.in_use.remove(&self.key);
-            partials.record_leftover(self.store.files(), self.key);
+            partials.record_suspended(self.store.files(), self.key);
         }
     }
 }
 
 impl Store {
     pub(super) fn guard_key(&self, key: KeyHash) -> KeyGuard {
-        let mut partials = self.partials();
+        let mut partials = self.lock_partials();
         *partials.in_use.entry(key).or_default() += 1;
-        partials.left.remove(&key);
+        partials.suspended.remove(&key);
         KeyGuard { store: self.clone(), key }
     }
 
     /// Deletes the oldest leftovers until `needed` bytes are freed, and returns the number of bytes freed. Blocks.
-    pub(super) fn drop_leftovers(&self, needed: u64) -> u64 {
+    pub(super) fn drop_suspended(&self, needed: u64) -> u64 {
         let mut freed = 0;
         while freed < needed
             && let Some(bytes) = self.drop_oldest(|_| true)
@@ -123,28 +126,28 @@ impl Store {
     }
 
     /// Deletes leftovers that are older than `AGE_MAX`. Blocks.
-    pub(super) fn sweep_leftovers(&self) {
+    pub(super) fn sweep_suspended(&self) {
         let now = self.clock().now();
         while self.drop_oldest(|leftover| now.since(leftover.written_at) > AGE_MAX).is_some() {}
     }
 
     /// Deletes the oldest leftover if `is_selected` accepts it, and returns its size. Returns `None` if nothing was
     /// deleted.
-    fn drop_oldest(&self, is_selected: impl Fn(&Leftover) -> bool) -> Option<u64> {
+    fn drop_oldest(&self, is_selected: impl Fn(&SuspendedPartial) -> bool) -> Option<u64> {
         // Keep the file open until the lock is released. Unlinking an open file is fast, so other threads are not
         // delayed.
         let _open;
-        let mut partials = self.partials();
-        let (key, leftover) = partials.oldest().filter(|(_, leftover)| is_selected(leftover))?;
-        let path = self.files().partial(&key);
+        let mut partials = self.lock_partials();
+        let (key, leftover) = partials.oldest_suspended().filter(|(_, leftover)| is_selected(leftover))?;
+        let path = self.files().partial_path(&key);
         _open = files::open_plain(&path);
-        let _ = fs::remove_file(self.files().journal(&key));
+        let _ = fs::remove_file(self.files().journal_path(&key));
         partials.remove(&key);
         match fs::remove_file(path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return None,
             _ => {}
         }
-        partials.left.remove(&key);
+        partials.suspended.remove(&key);
         Some(leftover.bytes)
     }
 }

@@ -4,9 +4,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::files::Files;
-use super::leftovers::Partials;
-use super::{Store, lock};
+use super::files::CacheFiles;
+use super::leftovers::PartialFiles;
+use super::{Store, lock_cache_dir};
 use crate::fault::{Cause, Fault};
 
 /// The device (`st_dev`) that held the cache directory when it was opened.
@@ -18,24 +18,24 @@ pub(super) struct CacheLocation {
 }
 
 impl CacheLocation {
-    pub(super) fn of(root: &Path) -> Self {
-        let device = device(root);
-        let beneath = root.ancestors().map(self::device).find(|above| *above != device).flatten();
+    pub(super) fn capture(root: &Path) -> Self {
+        let device = device_id(root);
+        let beneath = root.ancestors().map(device_id).find(|above| *above != device).flatten();
         Self { device, beneath }
     }
 
-    fn is_unchanged(&self, files: &Files) -> bool {
-        self.device.is_some() && device(&files.path("partial")) == self.device
+    fn is_unchanged(&self, files: &CacheFiles) -> bool {
+        self.device.is_some() && device_id(&files.path("partial")) == self.device
     }
 
     /// Returns whether the cache's file system has been unmounted. Files written then would fill the wrong disk and be
     /// hidden by the next mount.
     fn is_unmounted(&self, root: &Path) -> bool {
-        self.beneath.is_some() && root.ancestors().find_map(device) == self.beneath
+        self.beneath.is_some() && root.ancestors().find_map(device_id) == self.beneath
     }
 }
 
-fn device(path: &Path) -> Option<u64> {
+fn device_id(path: &Path) -> Option<u64> {
     std::fs::metadata(path).ok().map(|meta| meta.dev())
 }
 
@@ -63,16 +63,16 @@ impl Store {
             let detail = format!("the file system of {} is no longer mounted", root.display());
             return Err(Fault::new(Cause::Disk { detail: Arc::from(detail) }));
         }
-        Files::create(root)?;
-        *self.0.lock.lock() = lock(files)?;
+        CacheFiles::create(root)?;
+        *self.0.lock.lock() = lock_cache_dir(files)?;
         tracing::warn!(
             "{} has been emptied or replaced; the cache continues with the current contents of the directory",
             root.display()
         );
-        *self.partials() = Partials::open(files);
+        *self.lock_partials() = PartialFiles::open(files);
         self.0.hot.clear();
         self.0.index.reopen_in_new_dir();
-        *place = CacheLocation::of(root);
+        *place = CacheLocation::capture(root);
         drop(place);
         self.refill_index();
         Ok(())
@@ -87,8 +87,8 @@ mod tests {
     fn unmounted_disk_is_distinguished_from_deleted_directory() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("a/cache");
-        let files = Files::create(&root).unwrap();
-        let place = CacheLocation::of(&root);
+        let files = CacheFiles::create(&root).unwrap();
+        let place = CacheLocation::capture(&root);
         assert!(place.is_unchanged(&files) && !place.is_unmounted(&root));
         // Simulate a cache on a separate disk that has been unmounted.
         let own = place.device.map(|device| device + 1);

@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::MutexGuard;
 
 use super::hot::HotObject;
-use super::index::Change;
-use super::{Blob, Entry, Head, ObjectId, ObjectPlan, Store, blocking};
+use super::index::IndexChange;
+use super::{Blob, Entry, Head, ObjectId, ObjectPlan, Store, run_blocking};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
@@ -35,7 +35,7 @@ impl Store {
             return Ok(None);
         }
         let store = self.clone();
-        let found = blocking("look up", move || store.0.index.look_up(&key)).await?;
+        let found = run_blocking("look up", move || store.0.index.look_up(&key)).await?;
         if let Some(entry) = &found {
             self.touch(entry, self.0.clock.now());
         }
@@ -50,7 +50,7 @@ impl Store {
             return Ok(hot.blob.clone());
         }
         let (store, wanted) = (self.clone(), entry.clone());
-        let opened = blocking("open an object", move || {
+        let opened = run_blocking("open an object", move || {
             let blob = Arc::new(Blob::open(&store.0.files, &wanted, &store.0.clock)?);
             store.keep_hot(&wanted, &blob);
             Ok(blob)
@@ -63,8 +63,8 @@ impl Store {
     /// Adds an open object to the hot cache, unless its entry has since been replaced or removed. Blocks.
     pub(super) fn keep_hot(&self, entry: &Arc<Entry>, blob: &Arc<Blob>) {
         let _order = self.lock_order();
-        let known = self.0.index.look_up(&entry.key);
-        if matches!(known, Ok(Some(known)) if known.object == entry.object && known.head == entry.head) {
+        let existing = self.0.index.look_up(&entry.key);
+        if matches!(existing, Ok(Some(existing)) if existing.object == entry.object && existing.head == entry.head) {
             self.0.hot.insert(entry.key, HotObject::new(entry.clone(), blob.clone()));
         }
     }
@@ -74,12 +74,12 @@ impl Store {
         let written = entry.used_at();
         entry.touch(now);
         if now.since(written) > TOUCH_INTERVAL {
-            self.note_touched(entry);
+            self.record_touched(entry);
         }
     }
 
-    pub(super) fn note_touched(&self, entry: &Arc<Entry>) {
-        let mut touched = self.touched();
+    pub(super) fn record_touched(&self, entry: &Arc<Entry>) {
+        let mut touched = self.lock_touched();
         if touched.len() < TOUCHED_MAX {
             touched.insert(entry.key, entry.clone());
         }
@@ -88,7 +88,7 @@ impl Store {
     /// Records that upstream revalidated an entry at the time `then`.
     pub fn mark_revalidated_at(&self, entry: &Arc<Entry>, then: Timestamp) {
         entry.confirmed_at.fetch_max(then.0, Ordering::Relaxed);
-        self.note_touched(entry);
+        self.record_touched(entry);
     }
 
     /// Records that upstream has just revalidated an entry, optionally with updated headers. An entry that has since
@@ -109,14 +109,14 @@ impl Store {
                 };
                 let mut updated = Entry::new(&plan, entry.object, entry.size, now);
                 updated.stored_at = entry.stored_at;
-                updated.uses = AtomicU64::new(entry.uses());
+                updated.uses = AtomicU64::new(entry.use_count());
                 let order = self.lock_order();
                 if self.key_refers_to(&order, &entry.key, &entry.object).unwrap_or(false) {
                     self.0.hot.remove(&entry.key);
-                    self.change(&order, Change::Put(Arc::new(updated)));
+                    self.queue_change(&order, IndexChange::Put(Arc::new(updated)));
                 }
             }
-            _ => self.note_touched(entry),
+            _ => self.record_touched(entry),
         }
     }
 
@@ -127,10 +127,10 @@ impl Store {
         key: &KeyHash,
         object: &ObjectId,
     ) -> Result<bool, Fault> {
-        Ok(self.0.index.look_up(key)?.is_some_and(|known| known.object == *object))
+        Ok(self.0.index.look_up(key)?.is_some_and(|existing| existing.object == *object))
     }
 
-    pub(super) fn touched(&self) -> MutexGuard<'_, HashMap<KeyHash, Arc<Entry>>> {
+    pub(super) fn lock_touched(&self) -> MutexGuard<'_, HashMap<KeyHash, Arc<Entry>>> {
         self.0.touched.lock()
     }
 }

@@ -7,8 +7,8 @@
 //!
 //! The locks that each step takes are shown in parentheses.
 //!
-//! 1. [`Store::begin`] frees and reserves disk space for a download (`evicting`).
-//! 2. One writer at a time writes the data (`writable`). The file is created when the second piece arrives (`making`,
+//! 1. [`Store::begin_object`] frees and reserves disk space for a download (`evicting`).
+//! 2. One writer at a time writes the data (`writable`). The file is created when the second piece arrives (`creation_lock`,
 //!    `partials`).
 //! 3. The content is hashed as it arrives (`hashing`). The final hash becomes the object's name.
 //! 4. [`PartialObject::publish`] renames the file. Meanwhile, no other thread can delete an object with that hash
@@ -23,7 +23,7 @@
 //!
 //! A thread that holds a lock can take only locks that come later in this order:
 //!
-//! `reading` < `writable` < `hashing` < `location` < `evicting` < `making` < `naming` < `partials` < `order` <
+//! `reading` < `writable` < `hashing` < `location` < `evicting` < `creation_lock` < `naming` < `partials` < `order` <
 //! `committing`
 //!
 //! All other locks come last. They are held briefly, and no further lock is taken while they are held.
@@ -69,12 +69,12 @@ use rustix::io::Errno;
 use serde::Serialize;
 
 pub use blob::{Blob, ReadyBytes};
-pub use changes::Watcher;
+pub use changes::StoreObserver;
 pub use eviction::Copies;
 pub use groups::GroupList;
 pub(crate) use hashing::DigestHasher;
 pub use hot::HotObject;
-pub use index::Share;
+pub use index::UsageCategory;
 pub use object::{Entry, Head, ObjectId, ObjectPlan};
 pub use partial::{PartialObject, WRITE_MAX};
 pub use walk::VerifyReport;
@@ -84,12 +84,12 @@ use crate::content::KeyHash;
 use crate::fault::Fault;
 use crate::os::clock::Clock;
 use crate::os::{disk, limits, tasks};
-use durable::Published;
-use files::Files;
+use durable::PublishedObject;
+use files::CacheFiles;
 use hot::{HotWeighter, OPEN_FILE_WEIGHT};
-use index::{Change, Index};
+use index::{Index, IndexChange};
 use large::LargeObjects;
-use leftovers::Partials;
+use leftovers::PartialFiles;
 use location::CacheLocation;
 use refill::INDEX_LOST;
 
@@ -100,7 +100,7 @@ const HOT_MEMORY_DIVISOR: u64 = 4;
 const OVERSIZED_MAX: usize = 1024;
 
 #[derive(Debug, Clone)]
-pub struct Options {
+pub struct StoreOptions {
     pub dir: PathBuf,
     pub size: CacheSize,
     /// Bytes of small hot objects (and weight of open files) kept in memory.
@@ -112,18 +112,18 @@ pub struct Options {
 
 /// The store. Cheap to clone.
 #[derive(Clone)]
-pub struct Store(Arc<Inner>);
+pub struct Store(Arc<StoreInner>);
 
-struct Inner {
-    files: Files,
+struct StoreInner {
+    files: CacheFiles,
     index: Index,
     hot: quick_cache::sync::Cache<KeyHash, Arc<HotObject>, HotWeighter>,
     touched: Mutex<HashMap<KeyHash, Arc<Entry>>>,
     /// The channel is unbounded because a sender may hold a lock that the writer thread needs.
-    changes: Mutex<Option<Sender<Change>>>,
+    changes: Mutex<Option<Sender<IndexChange>>>,
     writer: Mutex<Option<JoinHandle<bool>>>,
-    scrubber: Mutex<Option<Worker<()>>>,
-    evictor: Mutex<Option<Worker<()>>>,
+    scrubber: Mutex<Option<WorkerThread<()>>>,
+    evictor: Mutex<Option<WorkerThread<()>>>,
     /// Held while the visible entries change, so that an earlier read cannot restore an entry that has just been
     /// removed.
     order: Mutex<()>,
@@ -133,13 +133,13 @@ struct Inner {
     growing_bytes: AtomicU64,
     /// Bytes that other modules store under the cache directory.
     aside_bytes: AtomicU64,
-    partials: Mutex<Partials>,
+    partials: Mutex<PartialFiles>,
     /// Downloads of unknown length that did not fit, with the number of bytes that they tried to reserve.
     oversized: quick_cache::sync::Cache<KeyHash, u64>,
     /// Prevents an object from being published again while its old files are being deleted.
     naming: Mutex<()>,
     /// The thread that syncs published objects.
-    published: Mutex<Option<Worker<Published>>>,
+    published: Mutex<Option<WorkerThread<PublishedObject>>>,
     size: CacheSize,
     /// Upper bound on the cache size, regardless of the configuration. It applies to in-memory file systems.
     size_max: u64,
@@ -150,28 +150,28 @@ struct Inner {
     scanning: AtomicBool,
     /// Held while the cache directory is being scanned.
     reading: Mutex<()>,
-    /// The value of `Index::losses` at the start of the last completed rebuild.
+    /// The value of `Index::loss_count` at the start of the last completed rebuild.
     filled: AtomicU64,
-    watcher: OnceLock<Arc<dyn Watcher>>,
+    watcher: OnceLock<Arc<dyn StoreObserver>>,
     clock: Clock,
     /// The lock file, which keeps other processes from using the cache directory while the store is open.
     lock: Mutex<File>,
 }
 
 /// A background thread and its work queue. The thread exits when the queue is closed.
-struct Worker<T> {
+struct WorkerThread<T> {
     queue: SyncSender<T>,
     thread: JoinHandle<()>,
 }
 
-impl<T: Send + 'static> Worker<T> {
+impl<T: Send + 'static> WorkerThread<T> {
     fn start(name: &str, most: usize, run: impl FnOnce(&Receiver<T>) + Send + 'static) -> Result<Self, Fault> {
         let (queue, received) = sync_channel(most);
         Ok(Self { queue, thread: start_thread(name, move || run(&received))? })
     }
 
     /// Closes the queue and waits for the thread to finish.
-    fn end(self) {
+    fn stop(self) {
         drop(self.queue);
         let _ = self.thread.join();
     }
@@ -187,7 +187,7 @@ fn start_thread<T: Send + 'static>(
 
 /// Cache statistics for `status`.
 #[derive(Debug, Clone, Serialize)]
-pub struct Usage {
+pub struct StoreUsage {
     pub objects: u64,
     pub bytes: u64,
     pub limit_bytes: u64,
@@ -198,17 +198,17 @@ pub struct Usage {
 
 impl Store {
     /// Opens or creates the store. A damaged index is rebuilt in the background from the entry files.
-    pub fn open(options: Options) -> Result<Self, Fault> {
-        let files = Files::create(&options.dir)?;
-        let lock = lock(&files)?;
+    pub fn open(options: StoreOptions) -> Result<Self, Fault> {
+        let files = CacheFiles::create(&options.dir)?;
+        let lock = lock_cache_dir(&files)?;
         let clean = std::fs::remove_file(files.path("clean")).is_ok();
         let path = files.path("index.redb");
         let had_index = path.exists();
         let index = Index::open(&path, options.clock.clone())?;
         let (changes, queue) = channel();
         // This must run before any download starts, because a new download has no journal and would be deleted.
-        let partials = Partials::open(&files);
-        let memory = limits::memory();
+        let partials = PartialFiles::open(&files);
+        let memory = limits::memory_limit();
         let memory_size = options.memory_size.min(memory / HOT_MEMORY_DIVISOR);
         let open_file = (memory_size / options.open_files.max(1)).max(OPEN_FILE_WEIGHT);
         if disk::supports_mmap(files.root()).is_ok_and(|maps| !maps) {
@@ -218,7 +218,7 @@ impl Store {
                 files.root().display()
             );
         }
-        let store = Self(Arc::new(Inner {
+        let store = Self(Arc::new(StoreInner {
             files,
             index,
             hot: quick_cache::sync::Cache::with_weighter(4096, memory_size, HotWeighter { open_file }),
@@ -238,7 +238,7 @@ impl Store {
             published: Mutex::default(),
             size: options.size,
             size_max: if disk::is_in_memory(&options.dir) { memory / 2 } else { u64::MAX },
-            location: RwLock::new(CacheLocation::of(&options.dir)),
+            location: RwLock::new(CacheLocation::capture(&options.dir)),
             degraded: Mutex::default(),
             evictions: AtomicU64::new(0),
             large: LargeObjects::default(),
@@ -249,15 +249,17 @@ impl Store {
             clock: options.clock,
             lock: Mutex::new(lock),
         }));
-        store.sweep_leftovers();
+        store.sweep_suspended();
         let weak = || Arc::downgrade(&store.0);
         let inner = weak();
-        *store.0.writer.lock() = Some(start_thread("index", move || writer::run(&inner, &queue))?);
-        *store.0.published.lock() = Some(Worker::start("sync", durable::WAITING_MAX, durable::run)?);
+        *store.0.writer.lock() = Some(start_thread("index", move || writer::run_index_writer(&inner, &queue))?);
+        *store.0.published.lock() = Some(WorkerThread::start("sync", durable::WAITING_MAX, durable::run_sync_worker)?);
         let inner = weak();
-        *store.0.scrubber.lock() = Some(Worker::start("scrub", 0, move |stop| scrub::run(&inner, stop))?);
+        *store.0.scrubber.lock() =
+            Some(WorkerThread::start("scrub", 0, move |stop| scrub::run_scrubber(&inner, stop))?);
         let inner = weak();
-        *store.0.evictor.lock() = Some(Worker::start("evict", 1, move |calls| capacity::run(&inner, calls))?);
+        *store.0.evictor.lock() =
+            Some(WorkerThread::start("evict", 1, move |calls| capacity::run_eviction_worker(&inner, calls))?);
         // The size limit may have been lowered since the last run.
         store.evict_in_background();
         Ok(store)
@@ -265,10 +267,10 @@ impl Store {
 
     /// Returns whether an earlier download of this key left a journal.
     pub fn has_partial(&self, key: &KeyHash) -> bool {
-        self.partials().contains(key)
+        self.lock_partials().contains(key)
     }
 
-    fn partials(&self) -> MutexGuard<'_, Partials> {
+    fn lock_partials(&self) -> MutexGuard<'_, PartialFiles> {
         self.0.partials.lock()
     }
 
@@ -277,29 +279,32 @@ impl Store {
         PartialObject::resume(self, key)
     }
 
-    pub fn usage(&self) -> Usage {
-        Usage {
-            objects: self.0.index.objects(),
+    pub fn usage(&self) -> StoreUsage {
+        StoreUsage {
+            objects: self.0.index.object_count(),
             bytes: self.evictable_bytes() + self.unevictable_bytes(),
             limit_bytes: self.limit_bytes(),
             evictions: self.0.evictions.load(Ordering::Relaxed),
-            degraded: self.degraded().clone().or_else(|| self.is_index_lost().then(|| INDEX_LOST.to_owned())),
+            degraded: self
+                .lock_degraded_reason()
+                .clone()
+                .or_else(|| self.is_index_lost().then(|| INDEX_LOST.to_owned())),
         }
     }
 
     /// Returns the disk usage of each content type, in bytes.
-    pub fn shares(&self) -> Vec<(Share, u64)> {
-        self.0.index.shares()
+    pub fn usage_by_category(&self) -> Vec<(UsageCategory, u64)> {
+        self.0.index.usage_by_category()
     }
 
     /// Writes pending changes and records a clean shutdown. Blocks.
     pub fn close(&self) {
         // Release the locks before joining, because the eviction thread takes its lock to check whether to continue.
         let (scrubber, evictor) = (self.0.scrubber.lock().take(), self.0.evictor.lock().take());
-        [scrubber, evictor].into_iter().flatten().for_each(Worker::end);
+        [scrubber, evictor].into_iter().flatten().for_each(WorkerThread::stop);
         let published = self.0.published.lock().take();
-        published.into_iter().for_each(Worker::end);
-        drop(self.changes().take());
+        published.into_iter().for_each(WorkerThread::stop);
+        drop(self.lock_change_queue().take());
         let writer = self.0.writer.lock().take();
         let written = writer.is_none_or(|thread| thread.join().unwrap_or(false));
         if written && !self.0.scanning.load(Ordering::Relaxed) && !self.is_index_lost() {
@@ -307,7 +312,7 @@ impl Store {
         }
     }
 
-    fn files(&self) -> &Files {
+    fn files(&self) -> &CacheFiles {
         &self.0.files
     }
 
@@ -317,9 +322,9 @@ impl Store {
 
     /// Queues a published object to be synced and then indexed. If the queue is full, the object is indexed without a
     /// sync. Verification detects any data lost in a power cut before it is served.
-    fn make_durable(&self, growing: Arc<PartialObject>, entry: Arc<Entry>) {
+    fn make_durable(&self, partial: Arc<PartialObject>, entry: Arc<Entry>) {
         let published = self.0.published.lock().as_ref().map(|worker| worker.queue.clone());
-        match published.map(|published| published.try_send((growing, entry))) {
+        match published.map(|published| published.try_send((partial, entry))) {
             Some(Err(TrySendError::Full((_, entry)))) => self.put_or_delete(&entry),
             Some(_) => {}
             None => {
@@ -331,7 +336,7 @@ impl Store {
     }
 }
 
-fn lock(files: &Files) -> Result<File, Fault> {
+fn lock_cache_dir(files: &CacheFiles) -> Result<File, Fault> {
     let path = files.path("lock");
     let file = File::create(&path).map_err(|e| Fault::disk(path.display(), &e))?;
     let locked = rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive);
@@ -354,9 +359,9 @@ fn check_usable(locked: rustix::io::Result<()>, dir: &Path) -> Result<(), Fault>
     }
 }
 
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     name: &'static str,
     work: impl FnOnce() -> Result<T, Fault> + Send + 'static,
 ) -> Result<T, Fault> {
-    tasks::blocking(name, work).await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
+    tasks::run_blocking(name, work).await.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
 }

@@ -9,8 +9,8 @@ use http::header::ETAG;
 
 use super::blob::Blob;
 use super::hashing::DigestHasher;
-use super::index::Change;
-use super::{Entry, HotObject, ObjectId, ObjectPlan, Store, blocking};
+use super::index::IndexChange;
+use super::{Entry, HotObject, ObjectId, ObjectPlan, Store, run_blocking};
 use crate::content::{Algorithm, Digest, KeyHash, Url};
 use crate::fault::Fault;
 
@@ -22,7 +22,7 @@ impl Store {
     /// has since been removed or the link cannot be written.
     pub async fn link(&self, entry: &Arc<Entry>, key: KeyHash, url: Url) -> Option<Arc<Entry>> {
         let (store, entry) = (self.clone(), entry.clone());
-        blocking("name an object", move || store.link_now(&entry, key, url)).await.unwrap_or_default()
+        run_blocking("name an object", move || store.link_now(&entry, key, url)).await.unwrap_or_default()
     }
 
     fn link_now(&self, entry: &Arc<Entry>, key: KeyHash, url: Url) -> Result<Option<Arc<Entry>>, Fault> {
@@ -37,7 +37,7 @@ impl Store {
         let linked = Arc::new(Entry::new(&plan, entry.object, entry.size, now));
         linked.confirmed_at.store(entry.confirmed_at().0, Ordering::Relaxed);
         let files = &self.0.files;
-        let path = files.entry(&entry.object, &key);
+        let path = files.entry_path(&entry.object, &key);
         let error = |e: std::io::Error| Fault::disk(path.display(), &e);
         // Prevent the deletion of the object until the new entry is visible to lookups.
         let _naming = self.lock_naming();
@@ -46,7 +46,7 @@ impl Store {
         }
         files.write_new_entry(&linked).and_then(|copy| copy.replace(&path)).map_err(error)?;
         let order = self.lock_order();
-        self.change(&order, Change::Put(linked.clone()));
+        self.queue_change(&order, IndexChange::Put(linked.clone()));
         match self.0.hot.peek(&entry.key).filter(|hot| hot.entry.object == entry.object) {
             Some(hot) => {
                 self.0.hot.insert(key, HotObject::new(linked.clone(), hot.blob.clone()));
@@ -59,12 +59,15 @@ impl Store {
     /// Returns these keys together with all other keys that refer to the same objects.
     pub async fn with_linked_keys(&self, keys: Vec<KeyHash>) -> Result<BTreeSet<KeyHash>, Fault> {
         let store = self.clone();
-        blocking("look for other names", move || {
+        run_blocking("look for other names", move || {
             let mut names: BTreeSet<_> = keys.iter().copied().collect();
             for key in keys {
                 let Some(entry) = store.0.index.look_up(&key)? else { continue };
-                let beside =
-                    store.0.files.keys(&entry.object).map_err(|e| Fault::disk("the names of an object", &e))?;
+                let beside = store
+                    .0
+                    .files
+                    .keys_of_object(&entry.object)
+                    .map_err(|e| Fault::disk("the names of an object", &e))?;
                 for other in beside {
                     // The entry file may be stale: its key could now refer to a different object.
                     if store.0.index.look_up(&other)?.is_some_and(|known| known.object == entry.object) {
@@ -94,7 +97,7 @@ impl Store {
         }
         let blob = self.open_blob(entry).await?;
         let (store, old) = (self.clone(), entry.clone());
-        let hashed = blocking("hash an object", move || store.set_digest(&old, digest_of(&blob, algorithm)?)).await;
+        let hashed = run_blocking("hash an object", move || store.set_digest(&old, digest_of(&blob, algorithm)?)).await;
         let known = hashed.inspect_err(|fault| {
             self.drop_damaged(entry, fault);
         })?;
@@ -111,7 +114,7 @@ impl Store {
         let order = self.lock_order();
         if self.0.index.look_up(&entry.key)?.is_some_and(|current| current.object == entry.object) {
             self.0.hot.remove(&entry.key);
-            self.change(&order, Change::Put(known.clone()));
+            self.queue_change(&order, IndexChange::Put(known.clone()));
         }
         Ok(known)
     }
@@ -124,8 +127,8 @@ impl Store {
         (known.object == entry.object && known.url == entry.url).then_some(other)
     }
 
-    /// Returns the digest key that must be evicted together with `entry`. The digest key stays for as long as another
-    /// URL keeps the object in the cache, because peers and other mirrors find the object by that key. Blocks.
+    /// Returns the digest key that must be evicted together with `entry`. The digest key stays for as long as
+    /// another URL keeps the object in the cache, because peers and other mirrors find the object by that key. Blocks.
     pub(super) fn digest_key_evicted_with(&self, entry: &Entry) -> Option<KeyHash> {
         let key = entry.other_key().filter(|_| !entry.is_content_addressed())?;
         let by_digest = self.0.index.look_up(&key).ok()??;
@@ -146,7 +149,7 @@ impl Store {
             !known.contains(key) && entry.is_some_and(|entry| entry.object == *object && !entry.is_content_addressed())
         };
         self.0.index.key_count(object).is_ok_and(|count| count > known.len() as u64)
-            && self.0.files.keys(object).is_ok_and(|keys| keys.iter().any(is_other_url))
+            && self.0.files.keys_of_object(object).is_ok_and(|keys| keys.iter().any(is_other_url))
     }
 }
 
@@ -178,7 +181,7 @@ fn digest_of(blob: &Blob, algorithm: Algorithm) -> Result<Digest, Fault> {
     let mut hasher = DigestHasher::new(algorithm);
     let mut at = 0;
     while at < blob.len() {
-        let piece = blob.check(at..(at + CHUNK_BYTES).min(blob.len()))?;
+        let piece = blob.read_and_verify(at..(at + CHUNK_BYTES).min(blob.len()))?;
         hasher.update(&piece);
         at += piece.len() as u64;
     }
@@ -215,7 +218,7 @@ mod tests {
         let other = url("http://b.example.org/q/p");
         let linked = store.link(&content, other.key_hash(), other.clone()).await.unwrap();
         assert_eq!((linked.object, &linked.url), (entry.object, &other));
-        assert_eq!(store.open_blob(&linked).await.unwrap().bytes(0..7).await.unwrap(), &b"content"[..]);
+        assert_eq!(store.open_blob(&linked).await.unwrap().read_bytes(0..7).await.unwrap(), &b"content"[..]);
         store.flush();
         assert_eq!((store.usage().objects, store.usage().bytes), (1, 7), "it is one object");
         let verified = store.verify(|_| {}).await.unwrap();

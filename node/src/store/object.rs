@@ -110,7 +110,7 @@ impl Entry {
         Timestamp(self.used_at.load(Ordering::Relaxed))
     }
 
-    pub fn uses(&self) -> u64 {
+    pub fn use_count(&self) -> u64 {
         self.uses.load(Ordering::Relaxed)
     }
 
@@ -161,7 +161,7 @@ impl From<&Entry> for EntryOnDisk {
             stored_at: entry.stored_at,
             confirmed_at: entry.confirmed_at(),
             used_at: entry.used_at(),
-            uses: entry.uses(),
+            uses: entry.use_count(),
         }
     }
 }

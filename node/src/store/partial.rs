@@ -22,7 +22,7 @@ use super::hashing::ContentHasher;
 use super::lazy_file::{CreatedFile, LazyFile};
 use super::leftovers::KeyGuard;
 use super::object::ObjectPlan;
-use super::ranges::Ranges;
+use super::ranges::RangeSet;
 use super::{ObjectId, Store};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
@@ -43,7 +43,7 @@ pub struct PartialObject {
     store: Store,
     plan: ObjectPlan,
     file: LazyFile,
-    present: Mutex<Ranges>,
+    present: Mutex<RangeSet>,
     /// Held during a write, so that only the first of two writers with the same range writes it. Contains an error if
     /// the download has ended or the store has refused it.
     writable: Mutex<Result<(), Fault>>,
@@ -67,35 +67,35 @@ impl PartialObject {
     /// Starts a download. The file is not created until the second piece arrives.
     pub(super) fn begin(store: &Store, plan: ObjectPlan) -> Arc<Self> {
         let in_hand = store.guard_key(plan.key);
-        Self::new(store, plan, LazyFile::default(), Ranges::default(), in_hand)
+        Self::new(store, plan, LazyFile::default(), RangeSet::default(), in_hand)
     }
 
     /// Creates a download that stores nothing. Every write fails with `why`.
     pub(super) fn refused(store: &Store, plan: ObjectPlan, why: Fault) -> Arc<Self> {
-        let growing = Self::begin(store, plan);
-        *growing.writable.lock() = Err(why);
-        growing.ended.store(true, Ordering::Relaxed);
-        store.shrink(growing.reserved.swap(0, Ordering::Relaxed));
-        growing
+        let partial = Self::begin(store, plan);
+        *partial.writable.lock() = Err(why);
+        partial.ended.store(true, Ordering::Relaxed);
+        store.release_reserved_bytes(partial.reserved.swap(0, Ordering::Relaxed));
+        partial
     }
 
     /// Creates the file immediately if the disk may be failing, so that the caller can still forward the response
     /// uncached. Blocks in that case.
     pub(super) fn try_disk(&self) -> Result<(), Fault> {
-        let is_in_doubt = self.store.degraded().is_some() || !self.store.files().accepts_downloads();
+        let is_in_doubt = self.store.lock_degraded_reason().is_some() || !self.store.files().accepts_downloads();
         if is_in_doubt { self.ensure_file().map(drop) } else { Ok(()) }
     }
 
     /// Returns the file, creating it if necessary. Blocks while the file is being created.
     fn ensure_file(&self) -> Result<&CreatedFile, Fault> {
-        let made = self.store.write_with_eviction(|| self.file.get_or_create(|first| self.make(first)));
-        made.map_err(|e| Fault::disk(self.store.files().partial(&self.plan.key).display(), &e))
+        let made = self.store.write_with_eviction(|| self.file.get_or_create(|first| self.create_mapped_file(first)));
+        made.map_err(|e| Fault::disk(self.store.files().partial_path(&self.plan.key).display(), &e))
             .inspect_err(|fault| self.store.record_write_result(Some(fault)))
     }
 
     /// Creates the file, at its final length if that is known, and writes the first piece.
-    fn make(&self, first: &[u8]) -> std::io::Result<CreatedFile> {
-        let (file, total) = (self.create()?, self.plan.total);
+    fn create_mapped_file(&self, first: &[u8]) -> std::io::Result<CreatedFile> {
+        let (file, total) = (self.create_file()?, self.plan.total);
         if let Some(total) = total {
             file.set_len(total)?;
         }
@@ -111,12 +111,12 @@ impl PartialObject {
             {
                 Ok(())
             }
-            Some(total) => reserve(&made.file, total),
+            Some(total) => allocate_file(&made.file, total),
             None => Ok(()),
         };
         if let Err(error) = reserved.and_then(|()| made.file.write_all_at(first, 0)) {
             if self.is_named(&made.file) {
-                let _ = fs::remove_file(self.store.files().partial(&self.plan.key));
+                let _ = fs::remove_file(self.store.files().partial_path(&self.plan.key));
             }
             return Err(error);
         }
@@ -125,9 +125,9 @@ impl PartialObject {
 
     /// Creates a new partial file for the key. An older file may still have readers, so it is unlinked rather than
     /// truncated.
-    fn create(&self) -> std::io::Result<File> {
+    fn create_file(&self) -> std::io::Result<File> {
         let (files, key) = (self.store.files(), &self.plan.key);
-        let mut partials = self.store.partials();
+        let mut partials = self.store.lock_partials();
         if self.ended.load(Ordering::Relaxed) {
             // The download has ended, so use an unlinked file that cannot be resumed or published.
             let path = files.temporary_path();
@@ -135,7 +135,7 @@ impl PartialObject {
             fs::remove_file(path)?;
             return Ok(file);
         }
-        let (path, journal) = (files.partial(key), files.journal(key));
+        let (path, journal) = (files.partial_path(key), files.journal_path(key));
         if !partials.contains(key) {
             match files::create_new(&path) {
                 Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
@@ -154,14 +154,14 @@ impl PartialObject {
         files::create_new(&path)
     }
 
-    fn new(store: &Store, plan: ObjectPlan, file: LazyFile, present: Ranges, in_hand: KeyGuard) -> Arc<Self> {
-        let claimed = plan.total.unwrap_or_else(|| present.bytes());
-        store.grow(claimed);
-        let hashing = ContentHasher::of(plan.digest.as_ref());
+    fn new(store: &Store, plan: ObjectPlan, file: LazyFile, present: RangeSet, in_hand: KeyGuard) -> Arc<Self> {
+        let claimed = plan.total.unwrap_or_else(|| present.total_bytes());
+        store.add_reserved_bytes(claimed);
+        let hashing = ContentHasher::for_digest(plan.digest.as_ref());
         Arc::new(Self {
             store: store.clone(),
             front: AtomicU64::new(present.run_end(0)),
-            journalled: AtomicU64::new(present.bytes()),
+            journalled: AtomicU64::new(present.total_bytes()),
             journalled_at: AtomicU64::new(store.clock().now().0),
             reserved: AtomicU64::new(claimed),
             present: Mutex::new(present),
@@ -199,8 +199,8 @@ impl PartialObject {
     pub fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<bool, Fault> {
         let (end, mut written) = (offset.saturating_add(bytes.len() as u64), 0);
         loop {
-            let _only_writer = self.writer()?;
-            let Some(gap) = self.missing(offset..end) else { return Ok(written == end - offset) };
+            let _only_writer = self.lock_writer()?;
+            let Some(gap) = self.first_missing_range(offset..end) else { return Ok(written == end - offset) };
             let piece = gap.start..gap.end.min(gap.start + WRITE_MAX as u64);
             // Both are offsets into a buffer in memory.
             let part = |at: u64| usize::try_from(at - offset).unwrap_or(bytes.len());
@@ -213,14 +213,14 @@ impl PartialObject {
     /// memory until the next piece arrives, so that clients do not wait for the disk.
     pub fn write_parts_at(&self, offset: u64, parts: &[Bytes]) -> Result<bool, Fault> {
         let range = offset..offset.saturating_add(parts.iter().map(|part| part.len() as u64).sum());
-        let only_writer = self.writer()?;
-        if self.missing(range.clone()) != Some(range.clone()) {
+        let only_writer = self.lock_writer()?;
+        if self.first_missing_range(range.clone()) != Some(range.clone()) {
             drop(only_writer);
             return self.write_at(offset, &parts.concat());
         }
         if let ([first], 0) = (parts, offset) {
             self.reserve_until(range.end)?;
-            if self.file.hold(first) {
+            if self.file.buffer_in_memory(first) {
                 self.mark_present(range);
                 return Ok(true);
             }
@@ -230,7 +230,7 @@ impl PartialObject {
     }
 
     /// Takes the exclusive write lock. Fails if the download no longer accepts data.
-    fn writer(&self) -> Result<MutexGuard<'_, Result<(), Fault>>, Fault> {
+    fn lock_writer(&self) -> Result<MutexGuard<'_, Result<(), Fault>>, Fault> {
         let writable = self.writable.lock();
         writable.clone().map(|()| writable)
     }
@@ -252,7 +252,7 @@ impl PartialObject {
 
     /// Makes a received range visible to readers.
     fn mark_present(&self, range: Range<u64>) {
-        let mut present = self.present();
+        let mut present = self.lock_present();
         present.insert(range);
         self.front.store(present.run_end(0), Ordering::Release);
     }
@@ -281,20 +281,20 @@ impl PartialObject {
     /// Returns the end of the contiguous received data at `offset`, or `offset` itself if that byte is missing.
     pub fn present_until(&self, offset: u64) -> u64 {
         let front = self.front.load(Ordering::Acquire);
-        if offset < front { front } else { self.present().run_end(offset) }
+        if offset < front { front } else { self.lock_present().run_end(offset) }
     }
 
     pub fn present_bytes(&self) -> u64 {
-        self.present().bytes()
+        self.lock_present().total_bytes()
     }
 
     /// The first gap inside the range.
-    pub fn missing(&self, within: Range<u64>) -> Option<Range<u64>> {
-        self.present().missing(within)
+    pub fn first_missing_range(&self, within: Range<u64>) -> Option<Range<u64>> {
+        self.lock_present().first_gap(within)
     }
 
     /// Returns received bytes without copying or blocking. Returns `None` if they have not arrived or if
-    /// [`Self::bytes`] must copy them from the file.
+    /// [`Self::read_bytes`] must copy them from the file.
     pub fn ready_bytes(&self, range: Range<u64>) -> Option<Bytes> {
         (self.present_until(range.start) >= range.end).then(|| self.file.ready_bytes(range))?
     }
@@ -310,7 +310,7 @@ impl PartialObject {
     }
 
     /// Returns received bytes that are safe to access directly. Copies them from the file if necessary, which blocks.
-    pub fn bytes(&self, range: Range<u64>) -> Result<Bytes, Fault> {
+    pub fn read_bytes(&self, range: Range<u64>) -> Result<Bytes, Fault> {
         if let Some(bytes) = self.in_memory(range.clone()) {
             return Ok(bytes);
         }
@@ -329,11 +329,11 @@ impl PartialObject {
         if self.ended.load(Ordering::Relaxed) || self.plan.total.is_none() {
             return false;
         }
-        *self.present() = Ranges::default();
+        *self.lock_present() = RangeSet::default();
         self.file.clear();
         self.front.store(0, Ordering::Release);
         self.journalled.store(0, Ordering::Relaxed);
-        *self.hashing() = ContentHasher::of(self.plan.digest.as_ref());
+        *self.lock_hasher() = ContentHasher::for_digest(self.plan.digest.as_ref());
         true
     }
 
@@ -348,39 +348,39 @@ impl PartialObject {
     }
 
     fn is_named(&self, file: &File) -> bool {
-        let named = fs::metadata(self.store.files().partial(&self.plan.key));
+        let named = fs::metadata(self.store.files().partial_path(&self.plan.key));
         matches!((named, file.metadata()), (Ok(a), Ok(b)) if a.ino() == b.ino() && a.dev() == b.dev())
     }
 
     /// Abandons the download and deletes its files. Existing readers can still read the received data.
     pub fn discard(&self) {
         let _is_made_or_not = self.file.block_creation();
-        let mut partials = self.store.partials();
+        let mut partials = self.store.lock_partials();
         if !self.ended.swap(true, Ordering::Relaxed) && self.owns_path() {
-            let _ = fs::remove_file(self.store.files().partial(&self.plan.key));
-            let _ = fs::remove_file(self.store.files().journal(&self.plan.key));
+            let _ = fs::remove_file(self.store.files().partial_path(&self.plan.key));
+            let _ = fs::remove_file(self.store.files().journal_path(&self.plan.key));
             partials.remove(&self.plan.key);
         }
     }
 
-    fn present(&self) -> MutexGuard<'_, Ranges> {
+    fn lock_present(&self) -> MutexGuard<'_, RangeSet> {
         self.present.lock()
     }
 
-    fn hashing(&self) -> MutexGuard<'_, ContentHasher> {
+    fn lock_hasher(&self) -> MutexGuard<'_, ContentHasher> {
         self.hashing.lock()
     }
 }
 
 impl Drop for PartialObject {
     fn drop(&mut self) {
-        self.store.shrink(self.reserved.load(Ordering::Relaxed));
+        self.store.release_reserved_bytes(self.reserved.load(Ordering::Relaxed));
     }
 }
 
 /// Preallocates the whole file so that a full disk is detected early. If the file system does not support
 /// preallocation, the file stays sparse.
-fn reserve(file: &File, total: u64) -> std::io::Result<()> {
+fn allocate_file(file: &File, total: u64) -> std::io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, total) {
         Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS | rustix::io::Errno::INVAL) => Ok(()),
         other => Ok(other?),

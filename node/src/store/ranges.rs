@@ -5,9 +5,9 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Ranges(Vec<Range<u64>>);
+pub(super) struct RangeSet(Vec<Range<u64>>);
 
-impl Ranges {
+impl RangeSet {
     pub(super) fn insert(&mut self, range: Range<u64>) {
         if range.is_empty() {
             return;
@@ -29,20 +29,20 @@ impl Ranges {
     }
 
     /// Returns the first contiguous range at or after `offset`.
-    pub(super) fn next(&self, offset: u64) -> Option<Range<u64>> {
+    pub(super) fn next_range(&self, offset: u64) -> Option<Range<u64>> {
         let i = self.0.partition_point(|r| r.end <= offset);
         self.0.get(i).map(|r| r.start.max(offset)..r.end)
     }
 
     /// The first gap inside `within`.
-    pub(super) fn missing(&self, within: Range<u64>) -> Option<Range<u64>> {
+    pub(super) fn first_gap(&self, within: Range<u64>) -> Option<Range<u64>> {
         let start = self.run_end(within.start);
         let i = self.0.partition_point(|r| r.start < start);
         let end = self.0.get(i).map_or(within.end, |r| r.start.min(within.end));
         (start < end).then_some(start..end)
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn total_bytes(&self) -> u64 {
         self.0.iter().map(|r| r.end - r.start).sum()
     }
 
@@ -60,20 +60,20 @@ mod tests {
     proptest! {
         #[test]
         fn random_inserts_match_a_bitmap(inserts in prop::collection::vec((0u64..64, 0u64..20), 0..20), at in 0u64..90) {
-            let mut ranges = Ranges::default();
+            let mut ranges = RangeSet::default();
             let mut model = [false; 90];
             for (start, len) in inserts {
                 ranges.insert(start..start + len);
                 (start..start + len).for_each(|i| model[i as usize] = true);
             }
             prop_assert!(ranges.is_valid(90));
-            prop_assert_eq!(ranges.bytes(), model.iter().filter(|b| **b).count() as u64);
+            prop_assert_eq!(ranges.total_bytes(), model.iter().filter(|b| **b).count() as u64);
             let until = (at..90).find(|i| !model[*i as usize]).unwrap_or(90);
             prop_assert_eq!(ranges.run_end(at), until);
             let next = (at..90).find(|i| model[*i as usize]);
-            prop_assert_eq!(ranges.next(at), next.map(|start| start..ranges.run_end(start)));
+            prop_assert_eq!(ranges.next_range(at), next.map(|start| start..ranges.run_end(start)));
             let gap = (at..90).find(|i| !model[*i as usize]).map(|s| s..(s..90).find(|i| model[*i as usize]).unwrap_or(90));
-            prop_assert_eq!(ranges.missing(at..90), gap);
+            prop_assert_eq!(ranges.first_gap(at..90), gap);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::index::Change;
+use super::index::IndexChange;
 use super::{ObjectId, Store};
 
 /// The reason that the store reports as degraded while the index is being rebuilt.
@@ -17,12 +17,12 @@ impl Store {
     pub fn reconcile(&self) {
         let _one_at_a_time = self.0.reading.lock();
         self.check_index(self.0.scanning.load(Ordering::Relaxed));
-        let losses = self.0.index.losses();
+        let losses = self.0.index.loss_count();
         if !self.0.scanning.load(Ordering::Relaxed) && !self.is_index_lost() {
             return;
         }
         let is_needed =
-            |object: &ObjectId| self.0.index.has_pending_reference(object) || self.0.index.references(object);
+            |object: &ObjectId| self.0.index.has_pending_reference(object) || self.0.index.references_object(object);
         let files = &self.0.files;
         let begun = self.0.clock.now();
         let scanned = files.scan(|path| self.add_scanned_entry(path));
@@ -48,12 +48,12 @@ impl Store {
 
     /// Returns how many times the index has been replaced since the start because it was unusable.
     pub fn index_losses(&self) -> u64 {
-        self.0.index.losses()
+        self.0.index.loss_count()
     }
 
     /// Returns whether the index was lost and has not been rebuilt yet.
     pub(super) fn is_index_lost(&self) -> bool {
-        self.0.index.losses() != self.0.filled.load(Ordering::Relaxed)
+        self.0.index.loss_count() != self.0.filled.load(Ordering::Relaxed)
     }
 
     /// Starts a background rebuild if the index is lost and no scan is running.
@@ -92,7 +92,7 @@ impl Store {
         };
         if is_wanted {
             self.0.hot.remove(&entry.key);
-            self.change(&order, Change::Put(Arc::new(entry)));
+            self.queue_change(&order, IndexChange::Put(Arc::new(entry)));
         }
     }
 }

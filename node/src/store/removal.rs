@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::changes::DELETE_BATCH;
-use super::index::Change;
-use super::{Entry, Store, blocking, files};
+use super::index::IndexChange;
+use super::{Entry, Store, files, run_blocking};
 use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 
@@ -23,7 +23,7 @@ impl Store {
     /// Removes a key together with its paired URL or digest key. Returns whether the key existed.
     pub async fn remove(&self, key: KeyHash) -> Result<bool, Fault> {
         let store = self.clone();
-        blocking("remove", move || Ok(store.remove_keys(&[key], |_| true)? > 0)).await
+        run_blocking("remove", move || Ok(store.remove_keys(&[key], |_| true)? > 0)).await
     }
 
     /// Removes those `keys` whose entries match `is_selected`, like [`Self::remove`], and returns their number. Waits
@@ -34,7 +34,7 @@ impl Store {
         is_selected: impl Fn(&Entry) -> bool + Send + 'static,
     ) -> Result<u64, Fault> {
         let store = self.clone();
-        blocking("remove", move || {
+        run_blocking("remove", move || {
             let removed = store.remove_keys(&keys, &is_selected)?;
             store.flush_removals();
             Ok(removed)
@@ -50,7 +50,7 @@ impl Store {
         is_selected: impl Fn(&Entry) -> bool + Send + 'static,
     ) -> Result<u64, Fault> {
         let store = self.clone();
-        blocking("purge", move || {
+        run_blocking("purge", move || {
             let (mut keys, mut removed, mut failed) = (Vec::new(), 0, None);
             let mut remove = |keys: &mut Vec<KeyHash>| {
                 match store.remove_keys(keys, &is_selected) {
@@ -85,7 +85,7 @@ impl Store {
             removed += u64::from(self.remove_entry(&entry));
             // Delete the entry files now. If the entry is not indexed yet, the scan after a crash would restore it from
             // them.
-            copies.extend(names.into_iter().flatten().map(|key| self.0.files.entry(&entry.object, &key)));
+            copies.extend(names.into_iter().flatten().map(|key| self.0.files.entry_path(&entry.object, &key)));
         }
         files::remove_all(&copies);
         Ok(removed)
@@ -100,8 +100,8 @@ impl Store {
             // Also remove a key whose index entry cannot be read, because its object may be damaged.
             if self.key_refers_to(&order, &key, &entry.object).unwrap_or(true) {
                 self.0.hot.remove(&key);
-                self.touched().remove(&key);
-                self.change(&order, Change::Remove(key));
+                self.lock_touched().remove(&key);
+                self.queue_change(&order, IndexChange::Remove(key));
                 removed = true;
             }
         }

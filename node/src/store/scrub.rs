@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::files::{verify_checksum, with_checksum};
-use super::{Blob, Entry, Inner, Store};
+use super::{Blob, Entry, Store, StoreInner};
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -25,10 +25,10 @@ const RATE_MAX: u64 = 4 * 1024 * 1024;
 const SAVE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// Delay before scrubbing begins, so that it does not compete with startup for the disk.
-const START_WAIT: Duration = Duration::from_secs(60);
+const START_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum sleep time, because a newly stored object can be due earlier than the one being waited for.
-const WAIT_MAX: Duration = Duration::from_secs(3600);
+const DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// The progress of one pass over all objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ impl ScrubProgress {
     }
 
     /// Returns the time at which this key is due.
-    fn due(&self, key: u128) -> Timestamp {
+    fn due_at(&self, key: u128) -> Timestamp {
         // The top 16 bits of the key select one of 65,536 time slots.
         let part = u32::try_from(key >> 112).unwrap_or(u32::MAX);
         self.started + SCRUB_PERIOD / 65_536 * part
@@ -59,13 +59,13 @@ impl ScrubProgress {
 }
 
 /// Runs the scrub thread until the store is closed or dropped.
-pub(super) fn run(store: &Weak<Inner>, stop: &Receiver<()>) {
+pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
     tasks::lowest_priority();
-    let mut wait = START_WAIT;
+    let mut wait = START_DELAY;
     let mut round = None;
     let mut saved_at = Timestamp::default();
     loop {
-        let stopped = !matches!(stop.recv_timeout(wait.min(WAIT_MAX)), Err(RecvTimeoutError::Timeout));
+        let stopped = !matches!(stop.recv_timeout(wait.min(DELAY_MAX)), Err(RecvTimeoutError::Timeout));
         let Some(store) = store.upgrade().map(Store) else { return };
         let now = store.0.clock.now();
         let current = round.get_or_insert_with(|| store.load_round());
@@ -114,16 +114,16 @@ impl Store {
         let Some(entry) = found.filter(|entry| key(entry) >= from) else {
             // No key is left, so the round is complete, unless the index could not be read.
             round.next = round.next.filter(|_| walked.is_err());
-            return WAIT_MAX;
+            return DELAY_MAX;
         };
-        let wait = round.due(key(&entry)).since(now);
+        let wait = round.due_at(key(&entry)).since(now);
         if !wait.is_zero() {
             return wait;
         }
         let read = Blob::open(&self.0.files, &entry, &self.0.clock).and_then(|blob| {
             let mut at = 0;
             while at < blob.len() {
-                let len = blob.check(at..blob.len())?.len() as u64;
+                let len = blob.read_and_verify(at..blob.len())?.len() as u64;
                 at += len.max(1);
                 if nap(Duration::from_millis(len * 1000 / RATE_MAX)) {
                     return Ok(false);
@@ -147,15 +147,15 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::tests::{flip, put, store_in};
+    use crate::store::tests::{corrupt_byte, put, store_in};
 
     #[test]
     fn keys_are_due_evenly_over_the_month() {
         let round = ScrubProgress::new(Timestamp(1000));
-        assert_eq!(round.due(0), Timestamp(1000));
-        let middle = round.due(u128::MAX / 2 + 1).since(round.started);
+        assert_eq!(round.due_at(0), Timestamp(1000));
+        let middle = round.due_at(u128::MAX / 2 + 1).since(round.started);
         assert!(middle.abs_diff(SCRUB_PERIOD / 2) < Duration::from_secs(60), "{middle:?}");
-        let last = round.due(u128::MAX).since(round.started);
+        let last = round.due_at(u128::MAX).since(round.started);
         assert!(last < SCRUB_PERIOD && SCRUB_PERIOD - last < Duration::from_secs(60), "{last:?}");
     }
 
@@ -178,7 +178,7 @@ mod tests {
             put(&store, &format!("http://example.org/p{i}"), &vec![i; 100_000]).await;
         }
         store.flush();
-        flip(&store, "http://example.org/p3", 70_000);
+        corrupt_byte(&store, "http://example.org/p3", 70_000);
         let start = clock.now();
         store.save_round(&ScrubProgress::new(start));
         let (mut napped, mut hours_with_work) = (Duration::ZERO, 0);

@@ -11,9 +11,9 @@ use crate::fault::Cause;
 use crate::os::clock::Timestamp;
 use changes::{CHANGES_MAX, PENDING_MAX};
 
-pub(super) fn options(dir: &TempDir, clock: &Clock) -> Options {
+pub(super) fn options(dir: &TempDir, clock: &Clock) -> StoreOptions {
     let size = CacheSize::Bytes(64 << 20);
-    Options { dir: dir.path().to_owned(), size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() }
+    StoreOptions { dir: dir.path().to_owned(), size, memory_size: 1 << 20, open_files: 100, clock: clock.clone() }
 }
 
 /// Opens a store with a clock that only the test advances.
@@ -29,17 +29,17 @@ pub(super) fn plan(url: &str, total: Option<u64>) -> ObjectPlan {
 }
 
 /// Returns a complete download that has not been published yet.
-fn sealed(store: &Store, url: &str, content: &[u8]) -> Arc<PartialObject> {
-    let growing = store.begin(plan(url, Some(content.len() as u64))).unwrap();
-    growing.write_at(0, content).unwrap();
-    growing.hash_available().unwrap();
-    growing.seal(content.len() as u64).unwrap();
-    growing
+fn sealed_object(store: &Store, url: &str, content: &[u8]) -> Arc<PartialObject> {
+    let partial = store.begin_object(plan(url, Some(content.len() as u64))).unwrap();
+    partial.write_at(0, content).unwrap();
+    partial.hash_available().unwrap();
+    partial.seal(content.len() as u64).unwrap();
+    partial
 }
 
 /// Stores `content` under `url`.
 pub(super) async fn put(store: &Store, url: &str, content: &[u8]) -> Arc<Entry> {
-    sealed(store, url, content).publish().unwrap()
+    sealed_object(store, url, content).publish().unwrap()
 }
 
 pub(super) fn key(url: &str) -> KeyHash {
@@ -47,17 +47,17 @@ pub(super) fn key(url: &str) -> KeyHash {
 }
 
 /// Changes a byte of a stored object, as a failing disk would.
-pub(super) fn flip(store: &Store, url: &str, at: u64) {
+pub(super) fn corrupt_byte(store: &Store, url: &str, at: u64) {
     use std::os::unix::fs::FileExt;
     let entry = store.0.index.look_up(&key(url)).unwrap().unwrap();
-    let file = File::options().read(true).write(true).open(store.0.files.object(&entry.object)).unwrap();
+    let file = File::options().read(true).write(true).open(store.0.files.object_path(&entry.object)).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
     file.write_all_at(&[!byte[0]], at).unwrap();
 }
 
-const A: &str = "http://example.org/a";
-const B: &str = "http://example.org/b";
+const URL_A: &str = "http://example.org/a";
+const URL_B: &str = "http://example.org/b";
 
 /// If publishing waited for the disk, each download would hold a thread and its memory until the disk caught up.
 #[tokio::test]
@@ -65,16 +65,16 @@ async fn slow_disk_does_not_block_publishing() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let (go_on, wait) = channel::<()>();
-    let hanging = Worker::start("sync", 1, move |queue| {
+    let hanging = WorkerThread::start("sync", 1, move |queue| {
         let _ = wait.recv();
-        durable::run(queue);
+        durable::run_sync_worker(queue);
     });
-    store.0.published.lock().replace(hanging.unwrap()).unwrap().end();
+    store.0.published.lock().replace(hanging.unwrap()).unwrap().stop();
     let mut written = Vec::new();
-    for name in [A, B, "http://example.org/c"] {
+    for name in [URL_A, URL_B, "http://example.org/c"] {
         written.push(put(&store, name, name.as_bytes()).await);
     }
-    let is_on_disk = |entry: &Arc<Entry>| store.0.index.references(&entry.object);
+    let is_on_disk = |entry: &Arc<Entry>| store.0.index.references_object(&entry.object);
     while !is_on_disk(&written[2]) {
         tokio::task::yield_now().await;
     }
@@ -91,24 +91,24 @@ async fn every_newly_visible_entry_is_counted() {
     let (store, _) = store_in(&dir);
     let mut before = store.publish_count();
     let mut has_changed = || std::mem::replace(&mut before, store.publish_count()) != store.publish_count();
-    assert!(store.lookup(key(A)).await.unwrap().is_none() && !has_changed());
-    let growing = store.begin(plan(A, Some(10))).unwrap();
-    growing.write_at(0, &[1; 10]).unwrap();
-    growing.seal(10).unwrap();
-    assert!(store.lookup(key(A)).await.unwrap().is_none() && !has_changed(), "it is not there yet");
-    let entry = growing.publish().unwrap();
+    assert!(store.lookup(key(URL_A)).await.unwrap().is_none() && !has_changed());
+    let partial = store.begin_object(plan(URL_A, Some(10))).unwrap();
+    partial.write_at(0, &[1; 10]).unwrap();
+    partial.seal(10).unwrap();
+    assert!(store.lookup(key(URL_A)).await.unwrap().is_none() && !has_changed(), "it is not there yet");
+    let entry = partial.publish().unwrap();
     assert!(has_changed());
-    store.link(&entry, key(B), Url::parse(B).unwrap()).await.unwrap();
+    store.link(&entry, key(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
     assert!(has_changed());
     store.flush();
     // Objects can be counted a second time when they are written to the index.
     has_changed();
-    assert!(store.lookup(key(B)).await.unwrap().is_some() && !has_changed());
-    drop(growing);
+    assert!(store.lookup(key(URL_B)).await.unwrap().is_some() && !has_changed());
+    drop(partial);
     drop(store);
     let (store, _) = store_in(&dir);
     assert!(
-        store.lookup(key(A)).await.unwrap().is_some() && store.publish_count() == 0,
+        store.lookup(key(URL_A)).await.unwrap().is_some() && store.publish_count() == 0,
         "what was there at the start was"
     );
 }
@@ -117,33 +117,33 @@ async fn every_newly_visible_entry_is_counted() {
 async fn usage_statistics_are_written_before_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    for url in [A, B] {
+    for url in [URL_A, URL_B] {
         put(&store, url, &[7; 1000]).await;
     }
     store.flush();
     let on_disk = |url: &str| store.0.index.look_up(&key(url)).unwrap().unwrap();
     for _ in 0..10 {
         clock.advance(Duration::from_secs(61));
-        store.touch(&store.lookup_hot(&key(A)).unwrap().entry, clock.now());
+        store.touch(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
     }
-    let entry = store.lookup(key(B)).await.unwrap().unwrap();
+    let entry = store.lookup(key(URL_B)).await.unwrap().unwrap();
     store.mark_revalidated(&entry, None);
-    assert_eq!(on_disk(A).uses(), 1, "not yet");
+    assert_eq!(on_disk(URL_A).use_count(), 1, "not yet");
     store.flush_touched();
-    assert_eq!((on_disk(A).uses(), on_disk(A).used_at()), (11, clock.now()));
-    assert_eq!(on_disk(B).confirmed_at(), clock.now());
+    assert_eq!((on_disk(URL_A).use_count(), on_disk(URL_A).used_at()), (11, clock.now()));
+    assert_eq!(on_disk(URL_B).confirmed_at(), clock.now());
     // An object in constant use is not registered again, but its statistics are still written.
-    store.touch(&store.lookup_hot(&key(A)).unwrap().entry, clock.now());
+    store.touch(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
     store.flush_touched();
-    assert_eq!(on_disk(A).uses(), 12);
+    assert_eq!(on_disk(URL_A).use_count(), 12);
     // An idle object is no longer tracked, and a removed object is not restored.
     clock.advance(Duration::from_secs(61));
     store.flush_touched();
-    assert!(store.touched().is_empty());
-    store.touch(&store.lookup_hot(&key(A)).unwrap().entry, clock.now());
-    store.0.index.commit(&[Change::Remove(key(A))]).unwrap();
+    assert!(store.lock_touched().is_empty());
+    store.touch(&store.lookup_hot(&key(URL_A)).unwrap().entry, clock.now());
+    store.0.index.commit(&[IndexChange::Remove(key(URL_A))]).unwrap();
     store.flush_touched();
-    assert!(store.0.index.look_up(&key(A)).unwrap().is_none());
+    assert!(store.0.index.look_up(&key(URL_A)).unwrap().is_none());
     assert_eq!(store.usage().objects, 1);
 }
 
@@ -151,14 +151,14 @@ async fn usage_statistics_are_written_before_shutdown() {
 async fn future_revalidation_time_is_reset() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    put(&store, A, &[1; 10]).await;
+    put(&store, URL_A, &[1; 10]).await;
     clock.advance(Duration::from_secs(10 * 365 * 24 * 3600));
-    put(&store, B, &[2; 10]).await;
+    put(&store, URL_B, &[2; 10]).await;
     store.close();
     drop(store);
     let (store, clock) = store_in(&dir);
     let mut confirmed_at = Vec::new();
-    for url in [A, B] {
+    for url in [URL_A, URL_B] {
         confirmed_at.push(store.lookup(key(url)).await.unwrap().unwrap().confirmed_at());
     }
     assert_eq!(confirmed_at, [clock.now(), Timestamp(0)]);
@@ -168,41 +168,41 @@ async fn future_revalidation_time_is_reset() {
 async fn miss_needs_no_disk_access_after_full_index_read() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    assert!(store.0.index.is_definitely_absent(&key(A)), "it is empty");
-    put(&store, A, b"a").await;
-    assert!(!store.0.index.is_definitely_absent(&key(A)) && store.0.index.is_definitely_absent(&key(B)));
+    assert!(store.0.index.is_definitely_absent(&key(URL_A)), "it is empty");
+    put(&store, URL_A, b"a").await;
+    assert!(!store.0.index.is_definitely_absent(&key(URL_A)) && store.0.index.is_definitely_absent(&key(URL_B)));
     store.close();
     drop(store);
     let store = Store::open(options(&dir, &clock)).unwrap();
     assert!(
-        !store.0.index.is_definitely_absent(&key(A)) && !store.0.index.is_definitely_absent(&key(B)),
+        !store.0.index.is_definitely_absent(&key(URL_A)) && !store.0.index.is_definitely_absent(&key(URL_B)),
         "nobody has looked yet"
     );
-    assert!(store.lookup(key(A)).await.unwrap().is_some() && store.lookup(key(B)).await.unwrap().is_none());
-    store.each(|_| {}).unwrap();
-    assert!(store.0.index.is_definitely_absent(&key(B)) && !store.0.index.is_definitely_absent(&key(A)));
-    assert!(store.lookup(key(A)).await.unwrap().is_some() && store.lookup(key(B)).await.unwrap().is_none());
-    put(&store, B, b"b").await;
-    assert!(store.lookup(key(B)).await.unwrap().is_some());
+    assert!(store.lookup(key(URL_A)).await.unwrap().is_some() && store.lookup(key(URL_B)).await.unwrap().is_none());
+    store.for_each_entry(|_| {}).unwrap();
+    assert!(store.0.index.is_definitely_absent(&key(URL_B)) && !store.0.index.is_definitely_absent(&key(URL_A)));
+    assert!(store.lookup(key(URL_A)).await.unwrap().is_some() && store.lookup(key(URL_B)).await.unwrap().is_none());
+    put(&store, URL_B, b"b").await;
+    assert!(store.lookup(key(URL_B)).await.unwrap().is_some());
 }
 
 #[tokio::test]
 async fn download_reserves_space_before_writing() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let first = store.begin(plan(A, Some(40 << 20))).unwrap();
-    let too_large = store.begin(plan(B, Some(40 << 20))).err().unwrap();
+    let first = store.begin_object(plan(URL_A, Some(40 << 20))).unwrap();
+    let too_large = store.begin_object(plan(URL_B, Some(40 << 20))).err().unwrap();
     assert_eq!(too_large.cause, Cause::TooLarge { limit: 24 << 20 });
     // A download of unknown length starts, and fails when the space runs out.
-    let second = store.begin(plan(B, None)).unwrap();
+    let second = store.begin_object(plan(URL_B, None)).unwrap();
     let piece = vec![1; 1 << 20];
     let written = (0..40).find_map(|i| second.write_at(i << 20, &piece).err().map(|fault| (i, fault)));
     let (pieces, fault) = written.unwrap();
     assert!((16..=24).contains(&pieces) && matches!(fault.cause, Cause::TooLarge { .. }), "{pieces} {fault}");
     drop(second);
-    assert!(store.begin(plan(B, None)).is_err(), "it is known now");
+    assert!(store.begin_object(plan(URL_B, None)).is_err(), "it is known now");
     drop(first);
-    assert!(store.begin(plan(B, None)).is_ok());
+    assert!(store.begin_object(plan(URL_B, None)).is_ok());
     assert!(store.usage().degraded.is_none(), "nothing is wrong with the disk");
 }
 
@@ -211,12 +211,12 @@ async fn eviction_for_unknown_length_is_independent_of_piece_size() {
     for size in [100_000, 200_000, 300_000, 700_000, 1_000_000, 3_000_000] {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = store_in(&dir);
-        put(&store, A, &vec![7; 1_000_000]).await;
+        put(&store, URL_A, &vec![7; 1_000_000]).await;
         // 59 of 64 MiB are left. That fits seven steps of 8 MiB but not an eighth, even if the object were evicted.
-        let _other = store.begin(plan("http://example.org/other", Some(4 << 20))).unwrap();
-        let growing = store.begin(plan(B, None)).unwrap();
+        let _other = store.begin_object(plan("http://example.org/other", Some(4 << 20))).unwrap();
+        let partial = store.begin_object(plan(URL_B, None)).unwrap();
         let piece = vec![1; size as usize];
-        let written = (0..).find(|i| growing.write_at(i * size, &piece).is_err()).unwrap() * size;
+        let written = (0..).find(|i| partial.write_at(i * size, &piece).is_err()).unwrap() * size;
         assert!(written <= 56 << 20 && written + size > 56 << 20, "{written} in pieces of {size}");
         assert_eq!(store.usage().evictions, 0, "in pieces of {size}");
     }
@@ -226,14 +226,14 @@ async fn eviction_for_unknown_length_is_independent_of_piece_size() {
 async fn orphaned_objects_are_removed_after_crash() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    let kept = put(&store, A, &[1; 200_000]).await;
+    let kept = put(&store, URL_A, &[1; 200_000]).await;
     put(&store, "http://example.org/same", &[1; 200_000]).await;
-    let orphan = put(&store, B, &[2; 200_000]).await;
+    let orphan = put(&store, URL_B, &[2; 200_000]).await;
     store.flush();
     let files = store.0.files.clone();
     // Simulate a crash: the clean shutdown marker is missing, and so is the entry of one object.
     drop(store);
-    std::fs::remove_file(files.entry(&orphan.object, &orphan.key)).unwrap();
+    std::fs::remove_file(files.entry_path(&orphan.object, &orphan.key)).unwrap();
     std::fs::remove_file(files.path("index.redb")).unwrap();
     let store = loop {
         // The threads of the previous store may not have released the directory yet.
@@ -243,10 +243,10 @@ async fn orphaned_objects_are_removed_after_crash() {
         }
     };
     store.reconcile();
-    assert!(!files.object(&orphan.object).exists() && !files.values(&orphan.object).exists());
+    assert!(!files.object_path(&orphan.object).exists() && !files.chaining_values_path(&orphan.object).exists());
     store.flush();
     assert_eq!(store.usage().objects, 1);
-    let entry = store.lookup(key(A)).await.unwrap().unwrap();
+    let entry = store.lookup(key(URL_A)).await.unwrap().unwrap();
     assert_eq!(entry.object, kept.object);
     assert_eq!(store.open_blob(&entry).await.unwrap().len(), 200_000);
 }
@@ -255,38 +255,38 @@ async fn orphaned_objects_are_removed_after_crash() {
 async fn object_published_during_scan_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let entry = put(&store, A, &[1; 200_000]).await;
+    let entry = put(&store, URL_A, &[1; 200_000]).await;
     let files = &store.0.files;
-    let record_path = files.entry(&entry.object, &entry.key);
+    let record_path = files.entry_path(&entry.object, &entry.key);
     // The entry file has been written, and the object is renamed into place before the lock is released.
     let aside = dir.path().join("aside");
     let naming = store.lock_naming();
-    std::fs::rename(files.object(&entry.object), &aside).unwrap();
+    std::fs::rename(files.object_path(&entry.object), &aside).unwrap();
     std::thread::scope(|scope| {
         let scan = scope.spawn(|| files.scan(|path| store.add_scanned_entry(path)).unwrap());
-        std::fs::rename(&aside, files.object(&entry.object)).unwrap();
+        std::fs::rename(&aside, files.object_path(&entry.object)).unwrap();
         drop(naming);
         scan.join().unwrap();
     });
     assert!(record_path.exists());
     // Conversely, an apparent orphan has an entry file or is needed by the time the lock is taken.
-    let record = std::fs::read(files.entry(&entry.object, &entry.key)).unwrap();
-    std::fs::remove_file(files.entry(&entry.object, &entry.key)).unwrap();
+    let record = std::fs::read(files.entry_path(&entry.object, &entry.key)).unwrap();
+    std::fs::remove_file(files.entry_path(&entry.object, &entry.key)).unwrap();
     files.remove_orphans(|| (), |object| *object == entry.object).unwrap();
-    let arrive = || std::fs::write(files.entry(&entry.object, &entry.key), &record).unwrap();
+    let arrive = || std::fs::write(files.entry_path(&entry.object, &entry.key), &record).unwrap();
     files.remove_orphans(arrive, |_| false).unwrap();
-    assert!(files.object(&entry.object).exists());
-    std::fs::remove_file(files.object(&entry.object)).unwrap();
+    assert!(files.object_path(&entry.object).exists());
+    std::fs::remove_file(files.object_path(&entry.object)).unwrap();
     files.scan(|path| store.add_scanned_entry(path)).unwrap();
-    assert!(!files.entry(&entry.object, &entry.key).exists());
+    assert!(!files.entry_path(&entry.object, &entry.key).exists());
 }
 
 #[tokio::test]
 async fn entry_removed_during_scan_is_not_restored() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let entry = put(&store, A, &[1; 1000]).await;
-    let path = store.0.files.entry(&entry.object, &entry.key);
+    let entry = put(&store, URL_A, &[1; 1000]).await;
+    let path = store.0.files.entry_path(&entry.object, &entry.key);
     let copy = std::fs::read(&path).unwrap();
     let blob = Arc::new(Blob::open(&store.0.files, &entry, store.clock()).unwrap());
     store.remove_entry(&entry);
@@ -298,7 +298,7 @@ async fn entry_removed_during_scan_is_not_restored() {
     assert!(store.lookup_hot(&entry.key).is_none() && store.lookup(entry.key).await.unwrap().is_none());
     // An entry file is added to the index if its key is unknown.
     store.flush();
-    let again = put(&store, B, &[1; 1000]).await;
+    let again = put(&store, URL_B, &[1; 1000]).await;
     assert_eq!(again.object, entry.object);
     // A removal is complete once the entry file has been deleted.
     while !store.0.index.is_unknown(&entry.key) {
@@ -313,16 +313,16 @@ async fn entry_removed_during_scan_is_not_restored() {
 async fn revalidation_does_not_restore_removed_entry() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let mut head = plan(A, None).head;
+    let mut head = plan(URL_A, None).head;
     head.headers.insert("x-served", http::HeaderValue::from_static("2"));
-    let old = put(&store, A, b"old").await;
-    let new = put(&store, A, b"new").await;
-    let known = || store.0.index.look_up(&key(A)).unwrap();
+    let old = put(&store, URL_A, b"old").await;
+    let new = put(&store, URL_A, b"new").await;
+    let known = || store.0.index.look_up(&key(URL_A)).unwrap();
     store.mark_revalidated(&old, Some(head.clone()));
     assert_eq!(known().unwrap().object, new.object);
     store.mark_revalidated(&new, Some(head.clone()));
     assert_eq!(known().unwrap().head, head);
-    assert!(store.remove(key(A)).await.unwrap());
+    assert!(store.remove(key(URL_A)).await.unwrap());
     store.mark_revalidated(&new, Some(head));
     assert!(known().is_none());
 }
@@ -331,26 +331,26 @@ async fn revalidation_does_not_restore_removed_entry() {
 async fn object_replaced_during_read_is_not_reported_as_damaged() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let old = put(&store, A, b"old").await;
-    let new = put(&store, A, b"new").await;
+    let old = put(&store, URL_A, b"old").await;
+    let new = put(&store, URL_A, b"new").await;
     let fault = Fault::new(Cause::Corrupt { object: old.object.to_string().into() });
     assert!(!store.drop_damaged(&old, &fault));
-    assert_eq!(store.lookup(key(A)).await.unwrap().unwrap().object, new.object);
-    assert!(store.drop_damaged(&new, &fault) && store.lookup(key(A)).await.unwrap().is_none());
+    assert_eq!(store.lookup(key(URL_A)).await.unwrap().unwrap().object, new.object);
+    assert!(store.drop_damaged(&new, &fault) && store.lookup(key(URL_A)).await.unwrap().is_none());
 }
 
 #[test]
 fn removal_includes_object_being_published() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    let entry = Arc::new(Entry::new(&plan(A, Some(1)), ObjectId([1; 32]), 1, clock.now()));
+    let entry = Arc::new(Entry::new(&plan(URL_A, Some(1)), ObjectId([1; 32]), 1, clock.now()));
     // The files have been renamed into place, but lookups do not see the entry yet.
     let naming = store.lock_naming();
     let (done, removal) = channel();
     std::thread::scope(|scope| {
         scope.spawn(|| done.send(store.remove_keys(&[entry.key], |_| true).unwrap() > 0));
         assert!(removal.recv_timeout(Duration::from_millis(50)).is_err(), "it waits");
-        store.announce(&entry, None);
+        store.announce_entry(&entry, None);
         drop(naming);
         assert!(removal.recv().unwrap() && store.0.index.look_up(&entry.key).unwrap().is_none());
     });
@@ -361,12 +361,12 @@ async fn purge_is_persisted_before_it_returns() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     // One object is indexed, and the other is still waiting to be synced.
-    let known = put(&store, A, b"a").await;
+    let known = put(&store, URL_A, b"a").await;
     store.flush();
-    let (waiting, _) = sealed(&store, B, b"b").publish_now().unwrap();
+    let (waiting, _) = sealed_object(&store, URL_B, b"b").publish_now().unwrap();
     assert_eq!(store.remove_where(vec![known.key, waiting.key], |_| true).await.unwrap(), 2);
     for entry in [known, waiting] {
-        assert!(store.0.index.is_unknown(&entry.key) && !store.0.files.entry(&entry.object, &entry.key).exists());
+        assert!(store.0.index.is_unknown(&entry.key) && !store.0.files.entry_path(&entry.object, &entry.key).exists());
     }
 }
 
@@ -374,17 +374,17 @@ async fn purge_is_persisted_before_it_returns() {
 async fn scan_keeps_newer_of_two_versions_after_crash() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    let old = put(&store, A, b"old").await;
+    let old = put(&store, URL_A, b"old").await;
     store.flush();
-    let old_path = store.0.files.entry(&old.object, &old.key);
+    let old_path = store.0.files.entry_path(&old.object, &old.key);
     let copy = std::fs::read(&old_path).unwrap();
     clock.advance(Duration::from_secs(1));
-    let (new, _) = sealed(&store, A, b"new").publish_now().unwrap();
-    let known = || store.0.index.look_up(&key(A)).unwrap().unwrap().object;
+    let (new, _) = sealed_object(&store, URL_A, b"new").publish_now().unwrap();
+    let known = || store.0.index.look_up(&key(URL_A)).unwrap().unwrap().object;
     // Simulate a crash before the index was written.
-    store.0.index.clear_pending(&[Change::Put(new.clone())]);
+    store.0.index.clear_pending(&[IndexChange::Put(new.clone())]);
     assert_eq!(known(), old.object);
-    store.add_scanned_entry(&store.0.files.entry(&new.object, &new.key));
+    store.add_scanned_entry(&store.0.files.entry_path(&new.object, &new.key));
     assert_eq!(known(), new.object);
     store.flush();
     assert!(known() == new.object && !old_path.exists());
@@ -398,10 +398,14 @@ async fn scan_keeps_newer_of_two_versions_after_crash() {
 async fn object_removed_before_sync_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let publish = |content: &[u8]| sealed(&store, A, content).publish_now().unwrap().0;
+    let publish = |content: &[u8]| sealed_object(&store, URL_A, content).publish_now().unwrap().0;
     let files = &store.0.files;
     let left = |entry: &Entry| {
-        let all = [files.object(&entry.object), files.values(&entry.object), files.entry(&entry.object, &entry.key)];
+        let all = [
+            files.object_path(&entry.object),
+            files.chaining_values_path(&entry.object),
+            files.entry_path(&entry.object, &entry.key),
+        ];
         all.iter().filter(|path| path.exists()).count()
     };
     let (older, newer) = (publish(&[1; 200_000]), publish(&[2; 200_000]));
@@ -428,17 +432,17 @@ async fn object_removed_before_sync_leaves_no_files() {
 fn only_resumable_downloads_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    for (url, journalled) in [(A, true), (B, false)] {
-        let growing = store.begin(plan(url, Some(1000))).unwrap();
-        growing.write_at(0, &[1; 10]).unwrap();
+    for (url, journalled) in [(URL_A, true), (URL_B, false)] {
+        let partial = store.begin_object(plan(url, Some(1000))).unwrap();
+        partial.write_at(0, &[1; 10]).unwrap();
         if journalled {
-            growing.suspend().unwrap();
+            partial.suspend().unwrap();
         }
     }
     store.close();
     drop(store);
     let store = Store::open(options(&dir, &clock)).unwrap();
-    let began = store.begin(plan("http://example.org/new", Some(1000))).unwrap();
+    let began = store.begin_object(plan("http://example.org/new", Some(1000))).unwrap();
     began.write_at(0, &[2]).unwrap();
     store.reconcile();
     assert_eq!(
@@ -446,7 +450,7 @@ fn only_resumable_downloads_survive_restart() {
         3,
         "a file, its record, and the new one"
     );
-    assert!(store.resume_partial(key(A)).is_some() && store.resume_partial(key(B)).is_none());
+    assert!(store.resume_partial(key(URL_A)).is_some() && store.resume_partial(key(URL_B)).is_none());
     began.write_at(0, &[2; 1000]).unwrap();
     began.seal(1000).unwrap();
     assert!(began.publish().is_ok());
@@ -454,64 +458,67 @@ fn only_resumable_downloads_survive_restart() {
 
 #[tokio::test]
 async fn interrupted_downloads_count_as_used_and_are_evicted_first() {
-    const PIECE: u64 = 10 << 20;
+    const CHUNK_BYTES: u64 = 10 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let url = |i: u64| format!("http://example.org/{i}");
     let left = |store: &Store| (0..5).filter(|i| store.has_partial(&key(&url(*i)))).collect::<Vec<_>>();
     let break_off = |i: u64| {
-        let growing = store.begin(plan(&url(i), Some(PIECE))).unwrap();
-        growing.write_at(0, &[1; 1000]).unwrap();
-        growing.suspend().unwrap();
-        let file = File::options().write(true).open(store.0.files.partial(&key(&url(i)))).unwrap();
+        let partial = store.begin_object(plan(&url(i), Some(CHUNK_BYTES))).unwrap();
+        partial.write_at(0, &[1; 1000]).unwrap();
+        partial.suspend().unwrap();
+        let file = File::options().write(true).open(store.0.files.partial_path(&key(&url(i)))).unwrap();
         file.set_modified(std::time::UNIX_EPOCH + Duration::from_millis(clock.now().0)).unwrap();
         clock.advance(Duration::from_secs(86_400));
     };
-    put(&store, A, &[7; 1_000_000]).await;
+    put(&store, URL_A, &[7; 1_000_000]).await;
     (0..5).for_each(break_off);
     store.flush();
-    let used = 5 * PIECE + 1_000_000;
-    assert!((used..used + PIECE).contains(&store.usage().bytes), "{}", store.usage().bytes);
+    let used = 5 * CHUNK_BYTES + 1_000_000;
+    assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
     store.close();
     drop(store);
     let store = Store::open(options(&dir, &clock)).unwrap();
-    assert!((used..used + PIECE).contains(&store.usage().bytes), "{}", store.usage().bytes);
+    assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
     // A download that is resumed twice counts once, and becomes a leftover only after both handles are dropped.
     let resumed = store.resume_partial(key(&url(0))).unwrap();
     drop(store.resume_partial(key(&url(0))).unwrap());
-    assert!((used..used + PIECE).contains(&store.usage().bytes), "{}", store.usage().bytes);
-    let new = store.begin(plan(B, Some(2 * PIECE))).unwrap();
+    assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
+    let new = store.begin_object(plan(URL_B, Some(2 * CHUNK_BYTES))).unwrap();
     assert_eq!((left(&store), store.usage().evictions), (vec![0, 2, 3, 4], 0), "the oldest that is in nobody's hand");
     drop((new, resumed));
     // The leftovers have now gone unused for more than a week.
     clock.advance(Duration::from_secs(4 * 86_400 + 1));
-    store.sweep_leftovers();
+    store.sweep_suspended();
     assert_eq!(left(&store), [3, 4]);
     assert_eq!(std::fs::read_dir(dir.path().join("partial")).unwrap().count(), 4);
 }
 
 #[tokio::test]
 async fn bulk_changes_stay_bounded_and_do_not_deadlock() {
-    const MANY: usize = PENDING_MAX + CHANGES_MAX;
+    const MORE_THAN_QUEUE_HOLDS: usize = PENDING_MAX + CHANGES_MAX;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     let put = |i: usize, object: u8| {
         let plan = plan(&format!("http://example.org/many/{i}"), Some(1000));
         let entry = Entry::new(&plan, ObjectId([object; 32]), 1000, clock.now());
-        store.change(&store.lock_order(), Change::Put(Arc::new(entry)));
+        store.queue_change(&store.lock_order(), IndexChange::Put(Arc::new(entry)));
     };
     put(0, 2);
     store.flush();
     // The first change leaves an unreferenced object. To delete it, the writer waits for the `lock_naming` lock, which
     // a scan holds while it adds entries. Later changes stay pending in the meantime.
     let naming = store.lock_naming();
-    (0..MANY).for_each(|i| put(i, 1));
-    assert_eq!(store.0.index.pending_len(), MANY);
+    (0..MORE_THAN_QUEUE_HOLDS).for_each(|i| put(i, 1));
+    assert_eq!(store.0.index.pending_len(), MORE_THAN_QUEUE_HOLDS);
     drop(naming);
     store.wait_for_writer();
     assert!(store.0.index.pending_len() < PENDING_MAX);
     // The removal covers both the written and the pending entries.
-    assert_eq!(store.remove_prefix("http://example.org/many/".into(), |_| true).await.unwrap(), MANY as u64);
+    assert_eq!(
+        store.remove_prefix("http://example.org/many/".into(), |_| true).await.unwrap(),
+        MORE_THAN_QUEUE_HOLDS as u64
+    );
     assert!(store.0.index.pending_len() <= PENDING_MAX);
     while store.0.index.pending_len() > 0 {
         std::thread::yield_now();
@@ -523,11 +530,11 @@ async fn bulk_changes_stay_bounded_and_do_not_deadlock() {
 async fn unwritten_entries_are_recovered_by_next_scan() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    let entry = put(&store, A, &[1; 1000]).await;
+    let entry = put(&store, URL_A, &[1; 1000]).await;
     store.flush();
-    store.0.index.commit(&[Change::Remove(entry.key)]).unwrap();
-    store.0.index.announce(&Change::Put(entry.clone()));
-    store.discard_unwritten(&[Change::Put(entry.clone())]);
+    store.0.index.commit(&[IndexChange::Remove(entry.key)]).unwrap();
+    store.0.index.announce(&IndexChange::Put(entry.clone()));
+    store.discard_unwritten(&[IndexChange::Put(entry.clone())]);
     assert!(store.lookup_hot(&entry.key).is_some() && store.0.index.is_unknown(&entry.key));
     store.close();
     drop(store);
@@ -538,11 +545,11 @@ async fn unwritten_entries_are_recovered_by_next_scan() {
 
 /// A watcher whose knowledge of other nodes is set by the test.
 #[derive(Default)]
-struct Others(Mutex<HashMap<KeyHash, Copies>>);
+struct FakePeers(Mutex<HashMap<KeyHash, Copies>>);
 
-impl Watcher for Others {
-    fn stored(&self, _: &Entry) {}
-    fn removed(&self, _: &KeyHash) {}
+impl StoreObserver for FakePeers {
+    fn on_stored(&self, _: &Entry) {}
+    fn on_removed(&self, _: &KeyHash) {}
     fn is_alone(&self) -> bool {
         false
     }
@@ -556,14 +563,14 @@ impl Watcher for Others {
 
 #[tokio::test]
 async fn sole_copy_is_evicted_last_regardless_of_age() {
-    const PIECE: usize = 1 << 20;
+    const CHUNK_BYTES: usize = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    let others = Arc::new(Others::default());
+    let others = Arc::new(FakePeers::default());
     store.set_watcher(others.clone());
     let url = |kind: &str, i: u64| format!("http://example.org/{kind}{i}");
     let kinds = ["sole", "duplicate", "spare"];
-    let content = |kind: &str, i: u64| format!("{kind:>16}{i:>16}").repeat(PIECE / 32).into_bytes();
+    let content = |kind: &str, i: u64| format!("{kind:>16}{i:>16}").repeat(CHUNK_BYTES / 32).into_bytes();
     // The oldest objects have the fewest copies, so age alone would evict them in the wrong order.
     for (kind, copies) in kinds.into_iter().zip([Copies::Sole, Copies::Duplicate, Copies::Spare]) {
         for i in 0..20 {
@@ -582,31 +589,31 @@ async fn sole_copy_is_evicted_last_regardless_of_age() {
         store.flush();
         assert_eq!(gone(), expected, "{more} more");
     }
-    let (size, copy) = (PIECE as u64, key(&url("spare", 0)));
+    let (size, copy) = (CHUNK_BYTES as u64, key(&url("spare", 0)));
     assert!(store.make_space_for_duplicate(&copy, size), "in the place of another");
     assert!(!store.make_space_for_duplicate(&copy, 2 * size));
-    assert!(store.make_space_for_duplicate(&key(A), 2 * size), "nobody else has it");
+    assert!(store.make_space_for_duplicate(&key(URL_A), 2 * size), "nobody else has it");
     store.flush();
     assert_eq!(gone(), [0, 20, 20]);
-    put(&store, A, &content("a", 0)).await;
-    put(&store, B, &content("b", 0)).await;
+    put(&store, URL_A, &content("a", 0)).await;
+    put(&store, URL_B, &content("b", 0)).await;
     store.flush();
     assert_eq!(store.usage().objects, 64, "at last they go as they are worth");
 }
 
 #[tokio::test]
 async fn excess_is_evicted_in_background() {
-    const PIECE: u64 = 1 << 20;
+    const CHUNK_BYTES: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
     for i in 0..50u8 {
-        put(&store, &format!("http://example.org/{i}"), &vec![i; PIECE as usize]).await;
+        put(&store, &format!("http://example.org/{i}"), &vec![i; CHUNK_BYTES as usize]).await;
     }
     store.flush();
     // From now on, the cache can hold 14 objects.
     let evictor = store.0.evictor.lock().take();
-    store.set_external_bytes(50 * PIECE);
-    drop(store.begin(plan(A, Some(PIECE))).unwrap());
+    store.set_external_bytes(50 * CHUNK_BYTES);
+    drop(store.begin_object(plan(URL_A, Some(CHUNK_BYTES))).unwrap());
     assert!((1..=2).contains(&store.usage().evictions), "as much as comes: {}", store.usage().evictions);
     *store.0.evictor.lock() = evictor;
     let wait_for = |store: &Store, objects: u64| {
@@ -614,13 +621,13 @@ async fn excess_is_evicted_in_background() {
             std::thread::yield_now();
         }
     };
-    drop(store.begin(plan(A, Some(1))).unwrap());
+    drop(store.begin_object(plan(URL_A, Some(1))).unwrap());
     wait_for(&store, 14);
     assert!(store.usage().objects >= 13, "and no more than that: {}", store.usage().objects);
     store.close();
     drop(store);
     // The limit was lowered while the node was down.
-    let store = Store::open(Options { size: CacheSize::Bytes(5 * PIECE), ..options(&dir, &clock) }).unwrap();
+    let store = Store::open(StoreOptions { size: CacheSize::Bytes(5 * CHUNK_BYTES), ..options(&dir, &clock) }).unwrap();
     wait_for(&store, 5);
 }
 
@@ -636,7 +643,7 @@ fn only_a_held_lock_prevents_opening_the_store() {
 async fn unrelated_read_error_is_not_treated_as_damage() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let entry = put(&store, A, &[7; 100_000]).await;
+    let entry = put(&store, URL_A, &[7; 100_000]).await;
     store.flush();
     let is_known = || store.0.index.look_up(&entry.key).unwrap().is_some();
     let fault = |error: Errno| {
@@ -663,13 +670,13 @@ async fn large_object_that_waits_for_the_writer_is_not_evicted() {
     let (store, _) = store_in(&dir);
     // The test takes the place of the writer thread, so the entry stays unwritten.
     let (queue, unwritten) = channel();
-    let writer = store.changes().replace(queue).unwrap();
-    put(&store, A, &vec![1; 16 << 20]).await;
+    let writer = store.lock_change_queue().replace(queue).unwrap();
+    put(&store, URL_A, &vec![1; 16 << 20]).await;
     let change = unwritten.recv().unwrap();
-    assert!(store.begin(plan(B, Some(60 << 20))).is_err(), "its space cannot be reused yet");
+    assert!(store.begin_object(plan(URL_B, Some(60 << 20))).is_err(), "its space cannot be reused yet");
     writer.send(change).unwrap();
-    *store.changes() = Some(writer);
-    let _download = store.begin(plan(B, Some(60 << 20))).unwrap();
+    *store.lock_change_queue() = Some(writer);
+    let _download = store.begin_object(plan(URL_B, Some(60 << 20))).unwrap();
     assert_eq!((store.usage().objects, store.usage().bytes), (0, 60 << 20));
 }
 
@@ -677,20 +684,20 @@ async fn large_object_that_waits_for_the_writer_is_not_evicted() {
 async fn digest_key_is_evicted_with_the_last_url() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let entry = put(&store, A, &[1; 1000]).await;
+    let entry = put(&store, URL_A, &[1; 1000]).await;
     let entry = store.with_digest(&entry, crate::content::Algorithm::Sha256).await.unwrap();
     let digest_key = entry.digest.as_ref().unwrap().content_key().unwrap();
-    store.0.hot.remove(&key(A));
-    let mirrored = store.link(&entry, key(B), Url::parse(B).unwrap()).await.unwrap();
+    store.0.hot.remove(&key(URL_A));
+    let mirrored = store.link(&entry, key(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
     store.flush();
     let is_stored = |key| store.0.index.look_up(&key).unwrap().is_some();
 
     // A reader protects the second URL from eviction.
     let reader = store.open_blob(&mirrored).await.unwrap();
-    assert!(store.begin(plan("http://example.org/c", Some(64 << 20))).is_err());
-    assert_eq!([key(A), key(B), digest_key].map(is_stored), [false, true, true]);
+    assert!(store.begin_object(plan("http://example.org/c", Some(64 << 20))).is_err());
+    assert_eq!([key(URL_A), key(URL_B), digest_key].map(is_stored), [false, true, true]);
 
     drop(reader);
-    store.begin(plan("http://example.org/c", Some(64 << 20))).unwrap();
-    assert_eq!([key(A), key(B), digest_key].map(is_stored), [false; 3]);
+    store.begin_object(plan("http://example.org/c", Some(64 << 20))).unwrap();
+    assert_eq!([key(URL_A), key(URL_B), digest_key].map(is_stored), [false; 3]);
 }

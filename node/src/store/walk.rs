@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::{Blob, Entry, Store, blocking};
+use super::{Blob, Entry, Store, run_blocking};
 use crate::content::KeyHash;
 use crate::fault::Fault;
 
 /// Number of entries read per transaction when iterating over the whole index.
-const PAGE: usize = 256;
+const ENTRIES_PER_PAGE: usize = 256;
 
 /// The results of `verify`.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -23,20 +23,20 @@ pub struct VerifyReport {
 
 impl Store {
     /// Calls `each` for every entry, in key order. Blocks until all entries have been read.
-    pub fn each(&self, each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
+    pub fn for_each_entry(&self, each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
         self.flush();
         self.for_all(each)
     }
 
-    /// Reports every entry to the watcher. Blocks like [`Self::each`].
+    /// Reports every entry to the watcher. Blocks like [`Self::for_each_entry`].
     pub fn report_all_entries(&self) -> Result<(), Fault> {
         let Some(watcher) = self.0.watcher.get() else { return Ok(()) };
         self.for_all(|entry| {
             // The entry may have been removed since it was read.
             let _order = self.lock_order();
             if self.0.index.look_up(&entry.key).is_ok_and(|known| known.is_some()) {
-                watcher.stored(&entry);
-                self.0.large.stored(&entry);
+                watcher.on_stored(&entry);
+                self.0.large.record_stored(&entry);
             }
         })
     }
@@ -44,7 +44,7 @@ impl Store {
     /// Verifies all objects and removes the damaged ones. Calls `progress` with the report so far after each object.
     pub async fn verify(&self, progress: impl Fn(&VerifyReport) + Send + 'static) -> Result<VerifyReport, Fault> {
         let store = self.clone();
-        blocking("verify", move || {
+        run_blocking("verify", move || {
             store.flush();
             let (mut report, mut whole) = (VerifyReport::default(), HashSet::new());
             store.for_all(|entry| {
@@ -54,7 +54,7 @@ impl Store {
                 }
                 report.checked += 1;
                 report.bytes += entry.size;
-                let checked = Blob::open(&store.0.files, &entry, &store.0.clock).and_then(|blob| blob.check_all());
+                let checked = Blob::open(&store.0.files, &entry, &store.0.clock).and_then(|blob| blob.verify_all());
                 match checked {
                     Ok(_) => drop(whole.insert(entry.object)),
                     Err(fault) if store.drop_damaged(&entry, &fault) => report.damaged.push(entry.url.to_string()),
@@ -67,12 +67,12 @@ impl Store {
         .await
     }
 
-    /// Calls `each` for every indexed entry that has no pending change. No transaction is open during the calls, so
-    /// redb can reuse freed pages. Blocks.
+    /// Calls `each` for every indexed entry that has no pending change. No transaction is open during the
+    /// calls, so redb can reuse freed pages. Blocks.
     pub(super) fn for_all(&self, mut each: impl FnMut(Arc<Entry>)) -> Result<(), Fault> {
         let mut next = Some(0u128);
         while let Some(from) = next {
-            let page = self.0.index.page(KeyHash(from.to_be_bytes()), PAGE)?;
+            let page = self.0.index.read_page(KeyHash(from.to_be_bytes()), ENTRIES_PER_PAGE)?;
             next = page.last().and_then(|last| u128::from_be_bytes(last.key.0).checked_add(1));
             for entry in page {
                 self.wait_for_writer();

@@ -6,26 +6,26 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use super::changes::CHANGES_MAX;
-use super::index::Change;
+use super::index::IndexChange;
 use super::lookup::TOUCH_INTERVAL;
-use super::{Inner, Store};
+use super::{Store, StoreInner};
 
 /// How long the writer waits for more changes to write in the same batch.
-const BATCH_WAIT: Duration = Duration::from_millis(50);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 
 /// How soon a batch that could not be written is tried again.
-const RETRY_WAIT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs the writer thread until the store is closed or dropped. Returns whether the last batch was written.
-pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
+pub(super) fn run_index_writer(store: &Weak<StoreInner>, queue: &Receiver<IndexChange>) -> bool {
     let mut batch = Vec::new();
     let mut failing = false;
     let mut flushed_at = None;
     loop {
-        let ended = match queue.recv_timeout(if failing { RETRY_WAIT } else { TOUCH_INTERVAL }) {
+        let ended = match queue.recv_timeout(if failing { RETRY_DELAY } else { TOUCH_INTERVAL }) {
             Ok(change) => {
                 batch.push(change);
-                std::thread::sleep(BATCH_WAIT);
+                std::thread::sleep(BATCH_DELAY);
                 batch.extend(queue.try_iter().take(CHANGES_MAX));
                 false
             }
@@ -33,7 +33,7 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
             Err(RecvTimeoutError::Disconnected) => true,
         };
         let Some(store) = store.upgrade().map(Store) else { return false };
-        let written = batch.is_empty() || store.write(&batch);
+        let written = batch.is_empty() || store.write_batch(&batch);
         if written {
             batch.clear();
         } else {
@@ -56,7 +56,7 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
             if written {
                 store.flush_touched();
             }
-            store.sweep_leftovers();
+            store.sweep_suspended();
             store.retry_disk();
         }
         if ended {
@@ -67,7 +67,7 @@ pub(super) fn run(store: &Weak<Inner>, queue: &Receiver<Change>) -> bool {
 
 impl Store {
     /// Writes a batch. Returns false if the batch must be retried.
-    fn write(&self, batch: &[Change]) -> bool {
+    fn write_batch(&self, batch: &[IndexChange]) -> bool {
         match self.0.commit(batch) {
             Ok(()) => true,
             Err(fault) => {
@@ -81,14 +81,14 @@ impl Store {
     pub(super) fn flush_touched(&self) {
         let now = self.0.clock.now();
         let touched: Vec<_> = {
-            let mut touched = self.touched();
-            let all = touched.values().cloned().map(Change::Touch).collect();
+            let mut touched = self.lock_touched();
+            let all = touched.values().cloned().map(IndexChange::Touch).collect();
             // Keep recently used entries, because `touch` does not register an entry again while it is in constant use.
             touched.retain(|_, entry| now.since(entry.used_at()) <= TOUCH_INTERVAL);
             all
         };
         for batch in touched.chunks(CHANGES_MAX) {
-            self.write(batch);
+            self.write_batch(batch);
         }
     }
 }

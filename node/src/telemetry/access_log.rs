@@ -17,7 +17,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::status::Request;
-use super::{Record, format, log_search};
+use super::{AccessRecord, format, log_search};
 use crate::config;
 use crate::fault::Fault;
 
@@ -36,13 +36,13 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 pub struct AccessLog {
     form: config::AccessLog,
     path: PathBuf,
-    shared: Arc<Shared>,
+    shared: Arc<SharedLog>,
     writer: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
-    queue: Mutex<Queue>,
+struct SharedLog {
+    queue: Mutex<LineQueue>,
     /// Wakes the writer thread when it has work.
     work: Condvar,
     /// Signalled by the writer thread after it has written or dropped a batch of lines.
@@ -51,7 +51,7 @@ struct Shared {
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct LineQueue {
     pending: Vec<u8>,
     reopen: bool,
     closing: bool,
@@ -67,9 +67,9 @@ impl AccessLog {
         if form == config::AccessLog::Off {
             return Ok(None);
         }
-        let what = || format!("open the access log {}", path.display());
-        let file = Output::open(path.to_owned()).map_err(|e| Fault::disk(what(), &e))?;
-        let shared = Arc::new(Shared::default());
+        let operation = || format!("open the access log {}", path.display());
+        let file = LogOutput::open(path.to_owned()).map_err(|e| Fault::disk(operation(), &e))?;
+        let shared = Arc::new(SharedLog::default());
         let theirs = shared.clone();
         let writer = std::thread::Builder::new()
             .name("access-log".into())
@@ -79,19 +79,19 @@ impl AccessLog {
     }
 
     /// Formats a record and queues the line for writing. Never blocks on the disk.
-    pub fn write(&self, record: &Record<'_>) {
+    pub fn write(&self, record: &AccessRecord<'_>) {
         thread_local! {
-            static LINE: RefCell<String> = const { RefCell::new(String::new()) };
+            static LINE_BUFFER: RefCell<String> = const { RefCell::new(String::new()) };
         }
-        LINE.with_borrow_mut(|line| {
+        LINE_BUFFER.with_borrow_mut(|line| {
             line.clear();
-            format::line(self.form, record, line);
+            format::write_log_line(self.form, record, line);
             self.enqueue(line.as_bytes());
         });
     }
 
     fn enqueue(&self, line: &[u8]) {
-        let mut queue = self.shared.queue();
+        let mut queue = self.shared.lock_queue();
         if queue.pending.len() + line.len() > PENDING_MAX {
             drop(queue);
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
@@ -106,13 +106,13 @@ impl AccessLog {
     }
 
     /// Returns the number of lines that were lost because the disk was too slow or a write failed.
-    pub fn dropped(&self) -> u64 {
+    pub fn dropped_lines(&self) -> u64 {
         self.shared.dropped.load(Ordering::Relaxed)
     }
 
     /// Makes the writer reopen the file before its next write. Call this after logrotate has moved the old file.
     pub fn reopen(&self) {
-        self.shared.queue().reopen = true;
+        self.shared.lock_queue().reopen = true;
         self.shared.work.notify_one();
     }
 
@@ -125,7 +125,7 @@ impl AccessLog {
 
     /// Blocks until all queued lines have been written.
     pub fn flush(&self) {
-        let mut queue = self.shared.queue();
+        let mut queue = self.shared.lock_queue();
         while queue.writing || queue.reopen || !queue.pending.is_empty() {
             queue.flush = true;
             self.shared.work.notify_one();
@@ -136,7 +136,7 @@ impl AccessLog {
 
 impl Drop for AccessLog {
     fn drop(&mut self) {
-        self.shared.queue().closing = true;
+        self.shared.lock_queue().closing = true;
         self.shared.work.notify_one();
         if let Some(writer) = self.writer.take() {
             let _ = writer.join();
@@ -144,17 +144,17 @@ impl Drop for AccessLog {
     }
 }
 
-impl Shared {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
+impl SharedLog {
+    fn lock_queue(&self) -> MutexGuard<'_, LineQueue> {
         self.queue.lock()
     }
 
     /// Waits for work, then keeps collecting lines for up to `BATCH_DELAY`. Returns early if the queue is a quarter
     /// full, or if the log is being flushed or closed.
-    fn collect_batch(&self) -> MutexGuard<'_, Queue> {
-        let idle = |q: &mut Queue| q.pending.is_empty() && !q.reopen && !q.closing && !q.flush;
-        let gathering = |q: &mut Queue| q.pending.len() < PENDING_MAX / 4 && !q.closing && !q.flush;
-        let mut queue = self.queue();
+    fn collect_batch(&self) -> MutexGuard<'_, LineQueue> {
+        let idle = |q: &mut LineQueue| q.pending.is_empty() && !q.reopen && !q.closing && !q.flush;
+        let gathering = |q: &mut LineQueue| q.pending.len() < PENDING_MAX / 4 && !q.closing && !q.flush;
+        let mut queue = self.lock_queue();
         self.work.wait_while(&mut queue, idle);
         self.work.wait_while_for(&mut queue, gathering, BATCH_DELAY);
         queue
@@ -162,7 +162,7 @@ impl Shared {
 }
 
 /// Runs the main loop of the writer thread.
-fn write_until_closed(shared: &Shared, mut output: Output) {
+fn write_until_closed(shared: &SharedLog, mut output: LogOutput) {
     let mut lines = Vec::new();
     let mut failing = false;
     loop {
@@ -186,7 +186,7 @@ fn write_until_closed(shared: &Shared, mut output: Output) {
         failing = written.is_err();
         lines.clear();
 
-        let mut queue = shared.queue();
+        let mut queue = shared.lock_queue();
         queue.writing = false;
         queue.flush = false;
         queue.reopen &= !reopen;
@@ -207,13 +207,13 @@ fn rotated_path(path: &Path) -> PathBuf {
 }
 
 /// The open log file and its current size.
-struct Output {
+struct LogOutput {
     path: PathBuf,
     file: File,
     len: u64,
 }
 
-impl Output {
+impl LogOutput {
     fn open(path: PathBuf) -> io::Result<Self> {
         let mut options = OpenOptions::new();
         let file = options.append(true).create(true).mode(0o640).open(&path)?;
@@ -243,8 +243,8 @@ mod tests {
     use crate::os::clock::Timestamp;
     use crate::telemetry::{Outcome, Subject};
 
-    fn record(url: &str) -> Record<'_> {
-        Record {
+    fn record(url: &str) -> AccessRecord<'_> {
+        AccessRecord {
             finished: Timestamp(0),
             elapsed: Duration::ZERO,
             client: std::net::Ipv4Addr::LOCALHOST.into(),
@@ -263,7 +263,7 @@ mod tests {
         }
     }
 
-    fn lines(path: &Path) -> Vec<String> {
+    fn read_lines(path: &Path) -> Vec<String> {
         let text = std::fs::read_to_string(path).unwrap();
         text.lines().map(str::to_owned).collect()
     }
@@ -280,9 +280,9 @@ mod tests {
             }
         });
         log.flush();
-        assert_eq!(lines(&path).len(), 2000);
-        assert!(lines(&path).iter().all(|l| l.split_whitespace().count() == 10));
-        assert_eq!(log.dropped(), 0);
+        assert_eq!(read_lines(&path).len(), 2000);
+        assert!(read_lines(&path).iter().all(|l| l.split_whitespace().count() == 10));
+        assert_eq!(log.dropped_lines(), 0);
     }
 
     #[test]
@@ -297,8 +297,8 @@ mod tests {
         log.flush();
         log.write(&record("http://example.org/2"));
         drop(log);
-        assert_eq!(lines(&moved).len(), 1);
-        assert!(lines(&path)[0].contains("example.org/2"));
+        assert_eq!(read_lines(&moved).len(), 1);
+        assert!(read_lines(&path)[0].contains("example.org/2"));
     }
 
     #[test]
@@ -307,8 +307,8 @@ mod tests {
             AccessLog { form: config::AccessLog::Squid, path: PathBuf::new(), shared: Arc::default(), writer: None };
         let url = format!("http://example.org/{}", "x".repeat(3000));
         (0..500).for_each(|_| log.write(&record(&url)));
-        assert!(log.shared.queue().pending.len() <= PENDING_MAX);
-        assert!(log.dropped() > 100);
+        assert!(log.shared.lock_queue().pending.len() <= PENDING_MAX);
+        assert!(log.dropped_lines() > 100);
     }
 
     #[test]
@@ -316,19 +316,19 @@ mod tests {
         let log = AccessLog::open(config::AccessLog::Squid, Path::new("/dev/full")).unwrap().unwrap();
         (0..3).for_each(|_| log.write(&record("http://example.org/")));
         log.flush();
-        assert_eq!(log.dropped(), 3);
+        assert_eq!(log.dropped_lines(), 3);
     }
 
     #[test]
     fn oversized_file_is_rotated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("access.log");
-        let mut output = Output::open(path.clone()).unwrap();
+        let mut output = LogOutput::open(path.clone()).unwrap();
         output.write(b"old\n").unwrap();
         output.len = FILE_MAX + 1;
         output.write(b"new\n").unwrap();
-        assert_eq!(lines(&path), ["new"]);
-        assert_eq!(lines(&dir.path().join("access.log.1")), ["old"]);
+        assert_eq!(read_lines(&path), ["new"]);
+        assert_eq!(read_lines(&dir.path().join("access.log.1")), ["old"]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::exposition::MetricsPage;
 
 /// The number of shards per counter. If there are more threads than this, some of them share a shard.
-const SHARDS: usize = 8;
+const SHARD_COUNT: usize = 8;
 
 /// The labels of one time series, as pairs such as `("class", "package")`.
 type Labels = Vec<(&'static str, &'static str)>;
@@ -29,7 +29,7 @@ pub(super) struct Counter<const N: usize = 1> {
     name: &'static str,
     help: &'static str,
     labels: fn(usize) -> Labels,
-    shards: [Shard<N>; SHARDS],
+    shards: [Shard<N>; SHARD_COUNT],
 }
 
 /// One thread's share of a counter. The alignment keeps shards in separate pairs of cache lines, because CPUs prefetch
@@ -70,17 +70,17 @@ impl<const N: usize> Counter<N> {
 
 impl<const N: usize> Metric for Counter<N> {
     fn export(&self, page: &mut MetricsPage) {
-        page.family(self.name, "counter", self.help);
+        page.write_family(self.name, "counter", self.help);
         for place in 0..N {
-            page.sample(&(self.labels)(place), self.count(place));
+            page.write_sample(&(self.labels)(place), self.count(place));
         }
     }
 }
 
 fn own_shard() -> usize {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
+    static NEXT_SHARD: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
-        static THREAD_SHARD: Cell<usize> = Cell::new(NEXT.fetch_add(1, Ordering::Relaxed) % SHARDS);
+        static THREAD_SHARD: Cell<usize> = Cell::new(NEXT_SHARD.fetch_add(1, Ordering::Relaxed) % SHARD_COUNT);
     }
     THREAD_SHARD.get()
 }
@@ -108,9 +108,9 @@ impl LabelCounter {
 
 impl Metric for LabelCounter {
     fn export(&self, page: &mut MetricsPage) {
-        page.family(self.name, "counter", self.help);
+        page.write_family(self.name, "counter", self.help);
         for (label, count) in self.counts.lock().iter() {
-            page.sample(&[(self.label, label)], count);
+            page.write_sample(&[(self.label, label)], count);
         }
     }
 }

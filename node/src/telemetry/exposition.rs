@@ -11,14 +11,14 @@ pub(super) struct MetricsPage {
 }
 
 impl MetricsPage {
-    pub(super) fn family(&mut self, name: &'static str, kind: &str, help: &str) {
+    pub(super) fn write_family(&mut self, name: &'static str, kind: &str, help: &str) {
         self.family = name;
         // Writing to a `String` cannot fail.
         let _ = write!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
     }
 
     /// Adds a sample to the current metric family.
-    pub(super) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) {
+    pub(super) fn write_sample(&mut self, labels: &[(&str, &str)], value: impl Display) {
         self.text.push_str(self.family);
         for (i, (label, text)) in labels.iter().enumerate() {
             let text = text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
@@ -30,9 +30,9 @@ impl MetricsPage {
     }
 
     /// Adds a metric family that consists of a single sample without labels.
-    pub(super) fn value(&mut self, name: &'static str, kind: &str, help: &str, value: impl Display) {
-        self.family(name, kind, help);
-        self.sample(&[], value);
+    pub(super) fn write_value(&mut self, name: &'static str, kind: &str, help: &str, value: impl Display) {
+        self.write_family(name, kind, help);
+        self.write_sample(&[], value);
     }
 
     pub(super) fn into_text(self) -> String {

@@ -22,16 +22,16 @@ pub(super) struct RecentFailures(Mutex<VecDeque<Failure>>);
 impl RecentFailures {
     /// Records a fault. Malformed requests are ignored, because they are the client's problem. The query string is
     /// removed from the URL, because it may contain a secret.
-    pub(super) fn record(&self, at: Timestamp, what: &str, fault: &Fault) {
+    pub(super) fn record(&self, at: Timestamp, subject: &str, fault: &Fault) {
         if matches!(fault.cause, Cause::BadRequest { .. } | Cause::LongUrl { .. }) {
             return;
         }
-        let what = truncate(what.split('?').next().unwrap_or_default());
+        let subject = truncate(subject.split('?').next().unwrap_or_default());
         let why = truncate(&fault.to_string());
         let mut failures = self.0.lock();
-        let same = failures.iter().position(|known| known.what == what && known.why == why);
+        let same = failures.iter().position(|known| known.what == subject && known.why == why);
         let before = same.and_then(|place| failures.remove(place)).map_or(0, |known| known.times);
-        failures.push_front(Failure { at, what, why, times: before + 1 });
+        failures.push_front(Failure { at, what: subject, why, times: before + 1 });
         failures.truncate(FAILURES_MAX);
     }
 
@@ -55,7 +55,7 @@ mod tests {
     #[test]
     fn repeated_failures_are_merged_and_the_list_is_bounded() {
         let failures = RecentFailures::default();
-        let note = |at: u64, what: &str, why: &str| failures.record(Timestamp(at), what, &Fault::internal(why));
+        let note = |at: u64, subject: &str, why: &str| failures.record(Timestamp(at), subject, &Fault::internal(why));
         note(1, "http://example.org/a?key=secret", "x");
         note(2, "http://example.org/b", "x");
         note(3, "http://example.org/a", "x");

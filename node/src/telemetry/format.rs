@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write};
 
-use super::{Record, redaction};
+use super::{AccessRecord, redaction};
 use crate::config;
 use crate::os::clock::Timestamp;
 
@@ -17,18 +17,18 @@ const URL_MAX: usize = 4096;
 const TEXT_MAX: usize = 256;
 
 /// Appends the log line for a record to `out`, including the newline. Appends nothing if the log is disabled.
-pub(super) fn line(form: config::AccessLog, record: &Record<'_>, out: &mut String) {
+pub(super) fn write_log_line(form: config::AccessLog, record: &AccessRecord<'_>, out: &mut String) {
     // Writing to a `String` cannot fail.
     let _ = match form {
-        config::AccessLog::Squid => squid(record, out),
-        config::AccessLog::Combined => combined(record, out),
-        config::AccessLog::Json => json(record, out),
+        config::AccessLog::Squid => write_squid_line(record, out),
+        config::AccessLog::Combined => write_combined_line(record, out),
+        config::AccessLog::Json => write_json_line(record, out),
         config::AccessLog::Off => Ok(()),
     };
 }
 
 /// Writes a line in Squid's native format: `%ts.%03tu %6tr %>a %Ss/%03>Hs %<st %rm %ru %[un %Sh/%<a %mt`.
-fn squid(r: &Record<'_>, out: &mut String) -> fmt::Result {
+fn write_squid_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
     writeln!(
         out,
         "{}.{:03} {:6} {} {}{}/{:03} {} {} {} - {} {}",
@@ -48,7 +48,7 @@ fn squid(r: &Record<'_>, out: &mut String) -> fmt::Result {
 }
 
 /// Writes a line in the combined log format that web servers use.
-fn combined(r: &Record<'_>, out: &mut String) -> fmt::Result {
+fn write_combined_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
     write!(out, "{} - - [", r.client.to_canonical())?;
     common_log_time(r.finished, out)?;
     writeln!(
@@ -64,9 +64,9 @@ fn combined(r: &Record<'_>, out: &mut String) -> fmt::Result {
 }
 
 /// Writes the record as a JSON object on one line.
-fn json(r: &Record<'_>, out: &mut String) -> fmt::Result {
+fn write_json_line(r: &AccessRecord<'_>, out: &mut String) -> fmt::Result {
     out.push_str("{\"time\":\"");
-    rfc3339(r.finished, out)?;
+    write_rfc3339(r.finished, out)?;
     write!(out, "\",\"ms\":{},\"client\":\"{}\"", r.elapsed.as_millis(), r.client.to_canonical())?;
     let (url, referer) = (redacted_url(r.url), r.referer.map(redacted_url));
     let texts = [
@@ -98,7 +98,7 @@ impl fmt::Display for LogField<'_> {
             return f.write_str("-");
         }
         let plain = |b: u8| b.is_ascii_graphic() && !matches!(b, b'"' | b'\\');
-        escaped(f, self.0, self.1, plain, |f, b| write!(f, "%{b:02X}"))
+        write_escaped(f, self.0, self.1, plain, |f, b| write!(f, "%{b:02X}"))
     }
 }
 
@@ -108,7 +108,7 @@ struct Quoted<'a>(&'a str, usize);
 impl fmt::Display for Quoted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let plain = |b: u8| (b.is_ascii_graphic() || b == b' ') && !matches!(b, b'"' | b'\\');
-        escaped(f, self.0, self.1, plain, |f, b| write!(f, "\\x{b:02X}"))
+        write_escaped(f, self.0, self.1, plain, |f, b| write!(f, "\\x{b:02X}"))
     }
 }
 
@@ -136,7 +136,7 @@ impl fmt::Display for JsonText<'_> {
 
 /// Writes `text`, truncated to `max` bytes. Runs of `plain` bytes are written unchanged, and all other bytes are passed
 /// to `escape`.
-fn escaped(
+fn write_escaped(
     f: &mut fmt::Formatter<'_>,
     text: &str,
     max: usize,
@@ -179,16 +179,16 @@ fn media_type(content_type: Option<&str>) -> &str {
 
 /// Writes a timestamp in the common log format: `01/Nov/2026:09:43:05 +0000`.
 fn common_log_time(at: Timestamp, out: &mut String) -> fmt::Result {
-    write!(out, "{}", civil(at).strftime("%d/%b/%Y:%H:%M:%S +0000"))
+    write!(out, "{}", to_jiff_timestamp(at).strftime("%d/%b/%Y:%H:%M:%S +0000"))
 }
 
 /// Writes a timestamp in RFC 3339 format: `2026-11-01T09:43:05.123Z`.
-pub(super) fn rfc3339(at: Timestamp, out: &mut String) -> fmt::Result {
-    write!(out, "{:.3}", civil(at))
+pub(super) fn write_rfc3339(at: Timestamp, out: &mut String) -> fmt::Result {
+    write!(out, "{:.3}", to_jiff_timestamp(at))
 }
 
 /// Converts to a `jiff` timestamp. Times after the year 9999 are out of range and become 1970.
-fn civil(at: Timestamp) -> jiff::Timestamp {
+fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
     (i64::try_from(at.0).ok()).and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()).unwrap_or_default()
 }
 
@@ -200,8 +200,8 @@ mod tests {
     use std::net::IpAddr;
     use std::time::Duration;
 
-    fn record() -> Record<'static> {
-        Record {
+    fn record() -> AccessRecord<'static> {
+        AccessRecord {
             finished: Timestamp(1_793_526_185_007),
             elapsed: Duration::from_millis(42),
             client: IpAddr::from([192, 0, 2, 7]),
@@ -220,9 +220,9 @@ mod tests {
         }
     }
 
-    fn formatted(form: config::AccessLog, record: &Record<'_>) -> String {
+    fn formatted(form: config::AccessLog, record: &AccessRecord<'_>) -> String {
         let mut out = String::new();
-        line(form, record, &mut out);
+        write_log_line(form, record, &mut out);
         out
     }
 
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn other_ends_in_squids_words() {
-        let with = |change: &dyn Fn(&mut Record<'static>)| {
+        let with = |change: &dyn Fn(&mut AccessRecord<'static>)| {
             let mut r = record();
             change(&mut r);
             formatted(config::AccessLog::Squid, &r)

@@ -28,7 +28,7 @@ pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool)
     for file in files {
         // Errors are ignored, because the rotated file may not exist.
         let _ = each_line(file, |line| {
-            let request = Some(line).filter(|line| line.contains(part)).and_then(read);
+            let request = Some(line).filter(|line| line.contains(part)).and_then(parse_line);
             if let Some(request) = request.filter(|request| wanted(&request.url)) {
                 found.push_front(request);
                 found.truncate(FOUND_MAX);
@@ -53,15 +53,15 @@ fn each_line(path: &Path, mut each: impl FnMut(&str)) -> io::Result<()> {
 }
 
 /// Parses a line in any of the log formats, because the administrator may have changed the format at some point.
-fn read(line: &str) -> Option<Request> {
+fn parse_line(line: &str) -> Option<Request> {
     match line.as_bytes().first()? {
-        b'{' => json(&serde_json::from_str(line).ok()?),
-        _ if line.contains(" - - [") => combined(line),
-        _ => squid(line),
+        b'{' => parse_json_line(&serde_json::from_str(line).ok()?),
+        _ if line.contains(" - - [") => parse_combined_line(line),
+        _ => parse_squid_line(line),
     }
 }
 
-fn squid(line: &str) -> Option<Request> {
+fn parse_squid_line(line: &str) -> Option<Request> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [at, _, client, result, bytes, _, url, _, from, _] = words[..] else { return None };
     let (seconds, milliseconds) = at.split_once('.')?;
@@ -82,13 +82,13 @@ fn squid(line: &str) -> Option<Request> {
         status,
         bytes: bytes.parse().ok()?,
         outcome,
-        from: host(from),
+        from: source_host(from),
         node: None,
     })
 }
 
 /// Parses a line in the combined log format, which does not record the outcome or the source.
-fn combined(line: &str) -> Option<Request> {
+fn parse_combined_line(line: &str) -> Option<Request> {
     let (client, rest) = line.split_once(" - - [")?;
     let (time, rest) = rest.split_once("] \"")?;
     let (request, rest) = rest.split_once("\" ")?;
@@ -106,7 +106,7 @@ fn combined(line: &str) -> Option<Request> {
     })
 }
 
-fn json(line: &Value) -> Option<Request> {
+fn parse_json_line(line: &Value) -> Option<Request> {
     let text = |name: &str| line[name].as_str().map(ToOwned::to_owned);
     let at: jiff::Timestamp = line["time"].as_str()?.parse().ok()?;
     Some(Request {
@@ -116,12 +116,12 @@ fn json(line: &Value) -> Option<Request> {
         status: u16::try_from(line["status"].as_u64()?).ok()?,
         bytes: line["bytes"].as_u64()?,
         outcome: serde_json::from_value(line["outcome"].clone()).ok(),
-        from: line["from"].as_str().and_then(host),
+        from: line["from"].as_str().and_then(source_host),
         node: None,
     })
 }
 
-fn host(from: &str) -> Option<String> {
+fn source_host(from: &str) -> Option<String> {
     Some(Hierarchy::address(from)).filter(|host| *host != "-").map(str::to_owned)
 }
 
@@ -129,11 +129,11 @@ fn host(from: &str) -> Option<String> {
 mod tests {
     use super::*;
     use crate::config;
-    use crate::telemetry::{Record, Subject, format};
+    use crate::telemetry::{AccessRecord, Subject, format};
     use std::time::Duration;
 
-    fn record(url: &str, outcome: Outcome, from: Option<&'static str>) -> Record<'static> {
-        Record {
+    fn record(url: &str, outcome: Outcome, from: Option<&'static str>) -> AccessRecord<'static> {
+        AccessRecord {
             finished: Timestamp(1_793_526_185_007),
             elapsed: Duration::from_millis(4),
             client: [192, 0, 2, 7].into(),
@@ -160,8 +160,8 @@ mod tests {
             for outcome in outcomes.into_iter().chain([Outcome::PeerHit, Outcome::RefreshModified, Outcome::Denied]) {
                 let from = (outcome == Outcome::PeerHit).then_some("SIBLING_HIT/lab2");
                 let mut line = String::new();
-                format::line(form, &record("http://example.org/a_1.deb", outcome, from), &mut line);
-                let request = read(&line).unwrap_or_else(|| panic!("{line}"));
+                format::write_log_line(form, &record("http://example.org/a_1.deb", outcome, from), &mut line);
+                let request = parse_line(&line).unwrap_or_else(|| panic!("{line}"));
                 let is_combined = form == config::AccessLog::Combined;
                 assert_eq!(request.outcome, (!is_combined).then_some(outcome), "{line}");
                 assert_eq!(request.from.as_deref(), from.filter(|_| !is_combined).map(|_| "lab2"));
@@ -173,7 +173,7 @@ mod tests {
             }
         }
         for line in ["", "{", "{}", "x", "a - - [b] \"c\" d", &"1 ".repeat(10)] {
-            assert_eq!(read(line), None, "{line}");
+            assert_eq!(parse_line(line), None, "{line}");
         }
     }
 
@@ -184,7 +184,7 @@ mod tests {
         let line = |i: usize| {
             let mut line = String::new();
             let url = format!("http://example.org/{}_{i}.deb", if i.is_multiple_of(2) { "a" } else { "b" });
-            format::line(config::AccessLog::Squid, &record(&url, Outcome::Hit, None), &mut line);
+            format::write_log_line(config::AccessLog::Squid, &record(&url, Outcome::Hit, None), &mut line);
             line
         };
         std::fs::write(&older, (0..300).map(line).collect::<String>()).unwrap();

@@ -19,51 +19,56 @@ pub struct SiteCounts {
 }
 
 /// Renders the response body for `/-/metrics`.
-pub fn render(telemetry: &Telemetry, status: &Status, health: &Health, site: SiteCounts) -> String {
+pub fn render_metrics(telemetry: &Telemetry, status: &Status, health: &Health, site: SiteCounts) -> String {
     let mut page = MetricsPage::default();
-    info(&mut page, status, health);
-    repositories(&mut page, status);
-    peer_traffic(&mut page, site);
+    write_info_metrics(&mut page, status, health);
+    write_repository_metrics(&mut page, status);
+    write_peer_metrics(&mut page, site);
     telemetry.metrics().into_iter().for_each(|metric| metric.export(&mut page));
-    let dropped = telemetry.access_log().map_or(0, |log| log.dropped());
-    page.value("imirror_access_log_dropped_total", "counter", "Access log entries that were dropped.", dropped);
-    resources(&mut page);
+    let dropped = telemetry.access_log().map_or(0, |log| log.dropped_lines());
+    page.write_value("imirror_access_log_dropped_total", "counter", "Access log entries that were dropped.", dropped);
+    write_resource_metrics(&mut page);
     page.into_text()
 }
 
-fn info(page: &mut MetricsPage, status: &Status, health: &Health) {
+fn write_info_metrics(page: &mut MetricsPage, status: &Status, health: &Health) {
     let node = &status.node;
-    page.family("imirror_info", "gauge", "The name, ID and version of the node. The value is always 1.");
-    page.sample(&[("name", &node.name), ("id", &node.id), ("version", &node.version)], 1);
-    page.value(
+    page.write_family("imirror_info", "gauge", "The name, ID and version of the node. The value is always 1.");
+    page.write_sample(&[("name", &node.name), ("id", &node.id), ("version", &node.version)], 1);
+    page.write_value(
         "imirror_start_time_seconds",
         "gauge",
         "Start time of the node, in seconds since the Unix epoch.",
         node.started.0 as f64 / 1000.0,
     );
-    page.value("imirror_cache_objects", "gauge", "Number of objects in the cache.", status.cache.objects);
-    page.value("imirror_cache_bytes", "gauge", "Size of the cache in bytes.", status.cache.bytes);
-    page.value("imirror_cache_limit_bytes", "gauge", "Maximum size of the cache in bytes.", status.cache.limit_bytes);
-    page.value("imirror_flights", "gauge", "Downloads in progress.", status.downloads.len());
-    page.value(
+    page.write_value("imirror_cache_objects", "gauge", "Number of objects in the cache.", status.cache.objects);
+    page.write_value("imirror_cache_bytes", "gauge", "Size of the cache in bytes.", status.cache.bytes);
+    page.write_value(
+        "imirror_cache_limit_bytes",
+        "gauge",
+        "Maximum size of the cache in bytes.",
+        status.cache.limit_bytes,
+    );
+    page.write_value("imirror_flights", "gauge", "Downloads in progress.", status.downloads.len());
+    page.write_value(
         "imirror_flight_readers",
         "gauge",
         "Clients and peers that are reading a download in progress.",
         status.downloads.iter().map(|download| download.readers).sum::<u64>(),
     );
-    page.value(
+    page.write_value(
         "imirror_site_nodes",
         "gauge",
         "Nodes of the site that are up.",
         status.site.nodes.iter().filter(|n| n.state == "alive").count(),
     );
-    page.value(
+    page.write_value(
         "imirror_degraded",
         "gauge",
         "Number of problems that currently degrade the node.",
         health.degraded.len(),
     );
-    page.value(
+    page.write_value(
         "imirror_upstreams_unreachable",
         "gauge",
         "Upstream hosts that are marked as unreachable.",
@@ -72,27 +77,27 @@ fn info(page: &mut MetricsPage, status: &Status, health: &Health) {
 }
 
 /// Adds the metrics for repositories and for the prefetcher.
-fn repositories(page: &mut MetricsPage, status: &Status) {
+fn write_repository_metrics(page: &mut MetricsPage, status: &Status) {
     // URLs that differ only in a secret are identical after redaction, and a series must not appear twice.
     let roots: BTreeMap<&str, &Root> =
         status.repos.iter().flat_map(|repo| &repo.roots).map(|root| (root.url.as_str(), root)).collect();
     let roots = || roots.values();
-    page.family("imirror_repo_packages", "gauge", "Files listed in the parsed package indexes of a repository.");
-    roots().for_each(|root| page.sample(&[("root", &root.url)], root.packages));
-    page.family(
+    page.write_family("imirror_repo_packages", "gauge", "Files listed in the parsed package indexes of a repository.");
+    roots().for_each(|root| page.write_sample(&[("root", &root.url)], root.packages));
+    page.write_family(
         "imirror_repo_made_timestamp_seconds",
         "gauge",
         "Publication time stated in the repository's current metadata.",
     );
     for (root, made) in roots().filter_map(|root| Some((root, root.made?))) {
-        page.sample(&[("root", &root.url)], made);
+        page.write_sample(&[("root", &root.url)], made);
     }
-    page.family(
+    page.write_family(
         "imirror_repo_switched_timestamp_seconds",
         "gauge",
         "Time at which the node started serving the repository's current metadata.",
     );
-    roots().for_each(|root| page.sample(&[("root", &root.url)], root.since.unix_seconds()));
+    roots().for_each(|root| page.write_sample(&[("root", &root.url)], root.since.unix_seconds()));
     let prefetcher = &status.helper;
     for (name, help, value) in [
         ("imirror_helper_wanted_packages", "Packages selected for prefetching.", prefetcher.wanted),
@@ -113,11 +118,11 @@ fn repositories(page: &mut MetricsPage, status: &Status) {
         ),
         ("imirror_helper_failed_packages", "Packages whose last prefetch attempt failed.", prefetcher.failed),
     ] {
-        page.value(name, "gauge", help, value);
+        page.write_value(name, "gauge", help, value);
     }
 }
 
-fn peer_traffic(page: &mut MetricsPage, site: SiteCounts) {
+fn write_peer_metrics(page: &mut MetricsPage, site: SiteCounts) {
     let families = [
         (
             "imirror_handshakes_refused_total",
@@ -130,40 +135,49 @@ fn peer_traffic(page: &mut MetricsPage, site: SiteCounts) {
         ("imirror_noise_packets_total", "UDP packets received that did not come from a node.", site.noise),
     ];
     for (name, help, count) in families {
-        page.value(name, "counter", help, count);
+        page.write_value(name, "counter", help, count);
     }
 }
 
 /// Adds the process metrics, under the standard names that Prometheus exporters use.
-fn resources(page: &mut MetricsPage) {
-    let usage = process::usage();
-    page.value("process_cpu_seconds_total", "counter", "CPU time used by all threads, in seconds.", usage.cpu_seconds);
-    page.value(
+fn write_resource_metrics(page: &mut MetricsPage) {
+    let usage = process::resource_usage();
+    page.write_value(
+        "process_cpu_seconds_total",
+        "counter",
+        "CPU time used by all threads, in seconds.",
+        usage.cpu_seconds,
+    );
+    page.write_value(
         "process_resident_memory_bytes",
         "gauge",
         "Resident memory in bytes, including mapped files.",
         usage.resident_bytes,
     );
-    page.value("process_open_fds", "gauge", "Number of open file descriptors.", usage.open_files);
-    page.value("process_max_fds", "gauge", "Maximum number of open file descriptors.", usage.open_files_max);
+    page.write_value("process_open_fds", "gauge", "Number of open file descriptors.", usage.open_files);
+    page.write_value("process_max_fds", "gauge", "Maximum number of open file descriptors.", usage.open_files_max);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::{Origin, Subject};
+    use crate::telemetry::{ByteSource, Subject};
 
     #[test]
     fn every_sample_follows_its_family_header() {
         let telemetry = Telemetry::new(None);
-        telemetry.sent(Subject::Package, Some(Origin::Memory), 7);
+        telemetry.count_sent(Subject::Package, Some(ByteSource::Memory), 7);
         telemetry.received_from_upstream(9);
-        telemetry.icp_responded("hit");
-        telemetry.icp_refused("malformed");
-        telemetry.failed(crate::os::clock::Timestamp(0), "/x", &crate::fault::Fault::bad_request("x"));
+        telemetry.count_icp_response("hit");
+        telemetry.count_icp_refusal("malformed");
+        telemetry.count_and_record_failure(
+            crate::os::clock::Timestamp(0),
+            "/x",
+            &crate::fault::Fault::bad_request("x"),
+        );
         let mut status = Status::example();
         status.node.name = "a\"b".into();
-        let page = render(&telemetry, &status, &Health::default(), SiteCounts::default());
+        let page = render_metrics(&telemetry, &status, &Health::default(), SiteCounts::default());
         let mut family = "";
         for line in page.lines() {
             match line.strip_prefix("# TYPE ") {

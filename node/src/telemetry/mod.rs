@@ -33,7 +33,7 @@ use status::{Client, Failure, RefusedClient, ServerSavings};
 
 /// The access log record of a finished request.
 #[derive(Debug, Clone)]
-pub struct Record<'a> {
+pub struct AccessRecord<'a> {
     pub finished: Timestamp,
     /// The time from the first byte of the request to the last byte of the response.
     pub elapsed: Duration,
@@ -60,16 +60,16 @@ pub struct Record<'a> {
 
 /// The source of transferred bytes, as reported in the metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Origin {
+pub enum ByteSource {
     Memory,
     Disk,
     Peers,
     Upstream,
 }
 
-const ORIGINS: [&str; 4] = ["memory", "disk", "peers", "upstream"];
-const OUTCOMES: usize = Outcome::ALL.len();
-const SUBJECTS: usize = Subject::ALL.len();
+const BYTE_SOURCES: [&str; 4] = ["memory", "disk", "peers", "upstream"];
+const OUTCOME_COUNT: usize = Outcome::ALL.len();
+const SUBJECT_COUNT: usize = Subject::ALL.len();
 
 /// All values of `Fault::label`. They are listed here so that each one is exported as zero from startup.
 const CAUSES: [&str; 25] = [
@@ -108,9 +108,9 @@ const ICP_REFUSALS: [&str; 4] = ["malformed", "opcode", "too-long", "version"];
 /// increments it. Values that are sampled at scrape time belong in the `metrics` module.
 #[derive(Debug)]
 pub struct Telemetry {
-    requests: Counter<{ OUTCOMES * SUBJECTS }>,
-    bytes_to_clients: Counter<SUBJECTS>,
-    bytes_from: Counter<{ ORIGINS.len() }>,
+    requests: Counter<{ OUTCOME_COUNT * SUBJECT_COUNT }>,
+    bytes_to_clients: Counter<SUBJECT_COUNT>,
+    bytes_from: Counter<{ BYTE_SOURCES.len() }>,
     bytes_saved: Counter,
     bytes_to_peers: Counter,
     bytes_tunnelled: Counter,
@@ -135,8 +135,8 @@ impl Telemetry {
                 "Completed requests, by outcome and class.",
                 |place| {
                     vec![
-                        ("outcome", Outcome::ALL[place / SUBJECTS].label()),
-                        ("class", Subject::ALL[place % SUBJECTS].label()),
+                        ("outcome", Outcome::ALL[place / SUBJECT_COUNT].label()),
+                        ("class", Subject::ALL[place % SUBJECT_COUNT].label()),
                     ]
                 },
             ),
@@ -146,7 +146,7 @@ impl Telemetry {
                 |place| vec![("class", Subject::ALL[place].label())],
             ),
             bytes_from: Counter::labelled("imirror_source_bytes_total", "Response body bytes, by source.", |place| {
-                vec![("source", ORIGINS[place])]
+                vec![("source", BYTE_SOURCES[place])]
             }),
             bytes_saved: Counter::new(
                 "imirror_saved_bytes_total",
@@ -221,9 +221,10 @@ impl Telemetry {
         ]
     }
 
-    /// Counts a finished request. Its bytes are counted separately by [`Telemetry::sent`] while they are being sent.
+    /// Counts a finished request. Its bytes are counted separately by [`Telemetry::count_sent`] while they are being
+    /// sent.
     pub fn count_request(&self, outcome: Outcome, subject: Subject, is_aborted: bool, fault: Option<&'static str>) {
-        self.requests.add_to(place(outcome, subject), 1);
+        self.requests.add_to(counter_index(outcome, subject), 1);
         if is_aborted {
             self.client_aborts.add(1);
         }
@@ -233,7 +234,7 @@ impl Telemetry {
     }
 
     /// Adds a response of `bytes` bytes to the statistics of the client and, if it is known, of the upstream `server`.
-    pub fn served(&self, now: Timestamp, client: IpAddr, server: Option<&str>, outcome: Outcome, bytes: u64) {
+    pub fn record_served(&self, now: Timestamp, client: IpAddr, server: Option<&str>, outcome: Outcome, bytes: u64) {
         let saved = if outcome.saves_uplink() { bytes } else { 0 };
         self.bytes_saved.add(saved);
         // Do not list a server for a failed or denied request, because its name may be a typo.
@@ -247,8 +248,8 @@ impl Telemetry {
     }
 
     /// Records that a client was refused because the configuration does not allow its address.
-    pub fn refused(&self, now: Timestamp, client: IpAddr) {
-        self.savings.refuse(now, client);
+    pub fn record_refused(&self, now: Timestamp, client: IpAddr) {
+        self.savings.record_refusal(now, client);
     }
 
     /// Returns the known clients, most recently seen first.
@@ -263,7 +264,7 @@ impl Telemetry {
 
     /// Returns the clients that were refused since the node started, most recent first.
     pub fn refused_clients(&self) -> Vec<RefusedClient> {
-        self.savings.refused()
+        self.savings.refused_clients()
     }
 
     /// Returns the upstream servers whose content accounts for the most bytes served.
@@ -273,12 +274,12 @@ impl Telemetry {
 
     /// Returns whether content from this upstream server has been served since the node started.
     pub fn knows_server(&self, server: &str) -> bool {
-        self.savings.knows(server)
+        self.savings.has_server(server)
     }
 
     /// Counts response body bytes that were written to a client connection. `origin` is where they were read from. Pass
     /// `None` for bytes of a download, whose origin was already counted when they arrived.
-    pub fn sent(&self, subject: Subject, origin: Option<Origin>, bytes: u64) {
+    pub fn count_sent(&self, subject: Subject, origin: Option<ByteSource>, bytes: u64) {
         self.bytes_to_clients.add_to(subject as usize, bytes);
         if let Some(origin) = origin {
             self.bytes_from.add_to(origin as usize, bytes);
@@ -287,11 +288,11 @@ impl Telemetry {
 
     /// Counts body bytes received from upstream, regardless of who requested them.
     pub fn received_from_upstream(&self, bytes: u64) {
-        self.bytes_from.add_to(Origin::Upstream as usize, bytes);
+        self.bytes_from.add_to(ByteSource::Upstream as usize, bytes);
     }
 
     pub fn received_from_peers(&self, bytes: u64) {
-        self.bytes_from.add_to(Origin::Peers as usize, bytes);
+        self.bytes_from.add_to(ByteSource::Peers as usize, bytes);
     }
 
     pub fn sent_to_peers(&self, bytes: u64) {
@@ -299,42 +300,42 @@ impl Telemetry {
     }
 
     /// Counts bytes that passed through a tunnel in either direction.
-    pub fn tunnelled(&self, bytes: u64) {
+    pub fn count_tunnelled(&self, bytes: u64) {
         self.bytes_tunnelled.add(bytes);
     }
 
     /// Counts a revalidation of a cached object with upstream.
-    pub fn revalidated(&self) {
+    pub fn count_revalidation(&self) {
         self.revalidations.add(1);
     }
 
     /// Counts an object that was evicted to free disk space.
-    pub fn evicted(&self, bytes: u64) {
+    pub fn count_eviction(&self, bytes: u64) {
         self.evictions.add(1);
         self.bytes_evicted.add(bytes);
     }
 
     /// Counts and records a fault that did not end a client response, such as a refused request, a failed background
-    /// refresh or a peer error. `what` names the requested resource. Faults that end a response are counted by
+    /// refresh or a peer error. `subject` names the requested resource. Faults that end a response are counted by
     /// `count_request`.
-    pub fn failed(&self, now: Timestamp, what: &str, fault: &Fault) {
+    pub fn count_and_record_failure(&self, now: Timestamp, subject: &str, fault: &Fault) {
         self.faults.add(fault.label());
-        self.record_failure(now, what, fault);
+        self.record_failure(now, subject, fault);
     }
 
     /// Counts an ICP response of the type `label`.
-    pub fn icp_responded(&self, label: &'static str) {
+    pub fn count_icp_response(&self, label: &'static str) {
         self.icp_responses.add(label);
     }
 
     /// Counts a datagram that was not a valid ICP query. `label` is the reason.
-    pub fn icp_refused(&self, label: &'static str) {
+    pub fn count_icp_refusal(&self, label: &'static str) {
         self.icp_refused.add(label);
     }
 
     /// Adds a fault to the list of recent failures without counting it. Use this if `count_request` counts the fault.
-    pub fn record_failure(&self, now: Timestamp, what: &str, fault: &Fault) {
-        self.recent_failures.record(now, what, fault);
+    pub fn record_failure(&self, now: Timestamp, subject: &str, fault: &Fault) {
+        self.recent_failures.record(now, subject, fault);
     }
 
     /// Returns the recent failures, newest first.
@@ -346,10 +347,10 @@ impl Telemetry {
     pub fn traffic(&self) -> Traffic {
         let requests = |wanted: &dyn Fn(Outcome) -> bool| -> u64 {
             let outcomes = Outcome::ALL.into_iter().filter(|o| wanted(*o));
-            outcomes.flat_map(|o| Subject::ALL.map(|s| self.requests.count(place(o, s)))).sum()
+            outcomes.flat_map(|o| Subject::ALL.map(|s| self.requests.count(counter_index(o, s)))).sum()
         };
         let is = |outcome: Outcome| requests(&|o| o == outcome);
-        let bytes_from = |origin: Origin| self.bytes_from.count(origin as usize);
+        let bytes_from = |origin: ByteSource| self.bytes_from.count(origin as usize);
         Traffic {
             requests: requests(&|o| o != Outcome::Own),
             hits: requests(&Outcome::is_hit),
@@ -361,10 +362,10 @@ impl Telemetry {
                 .filter(|s| *s != Subject::Own)
                 .map(|s| self.bytes_to_clients.count(s as usize))
                 .sum(),
-            bytes_from_memory: bytes_from(Origin::Memory),
-            bytes_from_disk: bytes_from(Origin::Disk),
-            bytes_from_peers: bytes_from(Origin::Peers),
-            bytes_from_upstream: bytes_from(Origin::Upstream),
+            bytes_from_memory: bytes_from(ByteSource::Memory),
+            bytes_from_disk: bytes_from(ByteSource::Disk),
+            bytes_from_peers: bytes_from(ByteSource::Peers),
+            bytes_from_upstream: bytes_from(ByteSource::Upstream),
             bytes_to_peers: self.bytes_to_peers.total(),
             bytes_saved: self.bytes_saved.total(),
         }
@@ -376,8 +377,8 @@ impl Telemetry {
     }
 }
 
-fn place(outcome: Outcome, subject: Subject) -> usize {
-    outcome as usize * SUBJECTS + subject as usize
+fn counter_index(outcome: Outcome, subject: Subject) -> usize {
+    outcome as usize * SUBJECT_COUNT + subject as usize
 }
 
 #[cfg(test)]
@@ -391,15 +392,15 @@ mod tests {
             telemetry.count_request(outcome, Subject::Package, false, None);
         }
         telemetry.count_request(Outcome::Hit, Subject::MutableMetadata, false, None);
-        telemetry.sent(Subject::Package, Some(Origin::Memory), 1);
-        telemetry.sent(Subject::Other, Some(Origin::Disk), 20);
-        telemetry.sent(Subject::Package, None, 300);
-        telemetry.sent(Subject::Own, None, 1_000_000);
+        telemetry.count_sent(Subject::Package, Some(ByteSource::Memory), 1);
+        telemetry.count_sent(Subject::Other, Some(ByteSource::Disk), 20);
+        telemetry.count_sent(Subject::Package, None, 300);
+        telemetry.count_sent(Subject::Own, None, 1_000_000);
         telemetry.received_from_upstream(4000);
         telemetry.received_from_peers(50_000);
         telemetry.sent_to_peers(600_000);
         for outcome in [Outcome::Miss, Outcome::Collapsed, Outcome::PeerHit] {
-            telemetry.served(Timestamp(1), IpAddr::from([192, 0, 2, 7]), Some("example.org"), outcome, 7);
+            telemetry.record_served(Timestamp(1), IpAddr::from([192, 0, 2, 7]), Some("example.org"), outcome, 7);
         }
         assert_eq!(
             telemetry.traffic(),

@@ -23,14 +23,14 @@ const REASONS_MAX: usize = 1000;
 /// The maximum length of a remembered message, in characters.
 const TEXT_MAX: usize = 300;
 
-static LATEST: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
+static RECENT_REASONS: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
 
 static CLOCK: LazyLock<Clock> = LazyLock::new(Clock::system);
 
 struct ReasonLayer;
 
 /// Returns the layer that records events about URLs. Add it to the `tracing` subscriber.
-pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
+pub fn reason_layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
     // Enable only the call sites that have a `url` field, so that other debug events cost nothing.
     let is_of_url = |metadata: &Metadata<'_>| {
         metadata.is_event() && *metadata.level() <= Level::DEBUG && metadata.fields().field("url").is_some()
@@ -39,8 +39,8 @@ pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
 }
 
 /// Returns the remembered events whose URL satisfies `wanted`, newest first.
-pub fn matching(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
-    LATEST.lock().iter().filter(|reason| wanted(&reason.url)).cloned().collect()
+pub fn reasons_matching(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
+    RECENT_REASONS.lock().iter().filter(|reason| wanted(&reason.url)).cloned().collect()
 }
 
 impl<S: Subscriber> Layer<S> for ReasonLayer {
@@ -49,7 +49,7 @@ impl<S: Subscriber> Layer<S> for ReasonLayer {
         event.record(&mut recorded);
         let text: String = [recorded.message, recorded.why].concat().chars().take(TEXT_MAX).collect();
         let reason = Reason { at: CLOCK.now(), url: recorded.url, why: text };
-        let mut latest = LATEST.lock();
+        let mut latest = RECENT_REASONS.lock();
         // A repeated event replaces its earlier occurrence.
         latest.retain(|known| (&known.url, &known.why) != (&reason.url, &reason.why));
         latest.push_front(reason);
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn repeated_event_for_a_url_is_remembered_once() {
-        let subscriber = tracing_subscriber::registry().with(layer());
+        let subscriber = tracing_subscriber::registry().with(reason_layer());
         tracing::subscriber::with_default(subscriber, || {
             for _ in 0..2 {
                 tracing::debug!(url = %"http://reasons.example.org/a", reason = "private", "not stored");
@@ -95,7 +95,7 @@ mod tests {
             tracing::info!(what = "a line about no URL", "http://reasons.example.org/a");
             tracing::trace!(url = %"http://reasons.example.org/a", "a detail");
         });
-        let recorded = matching(|url| url == "http://reasons.example.org/a");
+        let recorded = reasons_matching(|url| url == "http://reasons.example.org/a");
         let recorded: Vec<_> = recorded.iter().map(|reason| reason.why.as_str()).collect();
         assert_eq!(recorded, ["passed on without storing: too large", "not stored: private"]);
     }

@@ -294,7 +294,7 @@ mod tests {
         status.repos[0].metalink = Some("x".into());
         (status.helper.current, status.helper.missing) = (Some(status.downloads[0].clone()), vec!["x".into()]);
         let health = Health { degraded: vec!["x".into()], unreachable: vec!["x".into()] };
-        status.site.nodes[0].report = Some(Report::of(status.clone(), health.clone()));
+        status.site.nodes[0].report = Some(Report::from_status(status.clone(), health.clone()));
         // These fields never contain a URL. They hold names, IDs, addresses, times, or a hierarchy code with a host.
         let but = ["node", "id", "name", "address", "state", "source", "at"];
         let seen = [

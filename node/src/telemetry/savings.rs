@@ -33,10 +33,10 @@ pub struct ClientSetup {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Savings(Mutex<Tables>);
+pub(super) struct Savings(Mutex<SavingsTables>);
 
 #[derive(Debug, Default)]
-struct Tables {
+struct SavingsTables {
     clients: HashMap<IpAddr, (UsageTotals, Timestamp)>,
     servers: HashMap<Box<str>, UsageTotals>,
     refused: HashMap<IpAddr, (UsageTotals, Timestamp)>,
@@ -88,7 +88,7 @@ impl Savings {
     }
 
     /// Records that a client was refused because the configuration does not allow its network.
-    pub(super) fn refuse(&self, now: Timestamp, client: IpAddr) {
+    pub(super) fn record_refusal(&self, now: Timestamp, client: IpAddr) {
         let refused = &mut self.0.lock().refused;
         let (sums, last) = refused.entry(client).or_default();
         (sums.requests, *last) = (sums.requests + 1, now);
@@ -121,7 +121,7 @@ impl Savings {
         top_entries(&tables.clients, CLIENTS_SHOWN, client)
     }
 
-    pub(super) fn refused(&self) -> Vec<RefusedClient> {
+    pub(super) fn refused_clients(&self) -> Vec<RefusedClient> {
         let refused = |client: &IpAddr, (sums, last): &(UsageTotals, Timestamp)| RefusedClient {
             name: client.to_string(),
             times: sums.requests,
@@ -141,7 +141,7 @@ impl Savings {
     }
 
     /// Returns whether content from this upstream server has been served.
-    pub(super) fn knows(&self, server: &str) -> bool {
+    pub(super) fn has_server(&self, server: &str) -> bool {
         self.0.lock().servers.contains_key(server)
     }
 
@@ -204,16 +204,16 @@ mod tests {
         get(2, 7, 1000);
         for n in 0..50_000 {
             savings.add(Timestamp(3 + u64::from(n)), client(100 + n), Some(&format!("{n}.example.net")), 1, 1);
-            savings.refuse(Timestamp(n.into()), client(n));
+            savings.record_refusal(Timestamp(n.into()), client(n));
         }
         get(90_000, 7, 1000);
         let mirror = ServerSavings { name: "mirror.example.org".into(), requests: 3, bytes: 3000, bytes_saved: 2000 };
         assert_eq!(savings.servers()[0], mirror);
-        assert!(savings.knows("mirror.example.org") && !savings.knows("mistyped.example.org"));
+        assert!(savings.has_server("mirror.example.org") && !savings.has_server("mistyped.example.org"));
         let clients = savings.clients();
         assert_eq!((clients[0].name.as_str(), clients[0].last_seen), ("0.0.0.7", Timestamp(90_000)));
-        assert_eq!((clients.len(), savings.refused().len()), (CLIENTS_SHOWN, CLIENTS_SHOWN));
-        assert_eq!(savings.refused()[0].last_seen, Timestamp(49_999));
+        assert_eq!((clients.len(), savings.refused_clients().len()), (CLIENTS_SHOWN, CLIENTS_SHOWN));
+        assert_eq!(savings.refused_clients()[0].last_seen, Timestamp(49_999));
         let tables = savings.0.lock();
         assert!(
             tables.clients.len() <= NAMES_MAX && tables.servers.len() <= NAMES_MAX && tables.refused.len() <= NAMES_MAX

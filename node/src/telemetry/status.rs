@@ -446,7 +446,7 @@ mod rfc3339 {
 
     pub(super) fn serialize<S: Serializer>(at: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
         let mut text = String::new();
-        format::rfc3339(*at, &mut text).map_err(serde::ser::Error::custom)?;
+        format::write_rfc3339(*at, &mut text).map_err(serde::ser::Error::custom)?;
         to.serialize_str(&text)
     }
 

@@ -17,8 +17,8 @@ use super::host_limit::ConnectionPermit;
 use super::pool::HttpConnection;
 use super::records::{DEFAULT_TTL, ServerState};
 use super::{
-    PAUSE, Request, RequestBody, Timeouts, UpstreamBody, UpstreamResponse, Upstreams, blocked, headers, parent,
-    strip_hop_by_hop,
+    PAUSE_DURATION, Request, RequestBody, Timeouts, UpstreamBody, UpstreamResponse, Upstreams, blocked, headers,
+    parent, strip_hop_by_hop,
 };
 use crate::config;
 use crate::content::Url;
@@ -45,13 +45,13 @@ impl Upstreams {
         if method == Method::CONNECT {
             return Err(Fault::bad_request("CONNECT cannot be sent as an ordinary request"));
         }
-        headers::prepare(&mut headers, body.is_some());
-        let expected = ExpectedResponse::of(&headers);
+        headers::prepare_request_headers(&mut headers, body.is_some());
+        let expected = ExpectedResponse::for_request(&headers);
         let host: Arc<str> = url.host().into();
-        let parent = self.0.connector.parent(url.host()).filter(|_| !url.is_https());
+        let parent = self.0.connector.parent_for(url.host()).filter(|_| !url.is_https());
         let route = self.parent_of(&url).filter(|_| parent.is_some());
         let route = route.unwrap_or_else(|| format!("{}://{}", url.scheme(), url.authority()));
-        let outgoing = outgoing(&method, &url, headers, parent, body.is_some())?;
+        let outgoing = build_outgoing_request(&method, &url, headers, parent, body.is_some())?;
         let query = OutgoingRequest { url: &url, host: &host, head: outgoing, timeouts: timeout };
         let (response, mut connection) = match body.is_none() && method.is_idempotent() {
             // Only idempotent requests reuse an idle connection: the server may just have closed it.
@@ -72,7 +72,7 @@ impl Upstreams {
         copy_header_values(&mut headers);
         if let (Some(parent), StatusCode::PROXY_AUTHENTICATION_REQUIRED) = (parent, parts.status) {
             let challenges = headers.get_all(PROXY_AUTHENTICATE).iter().map(HeaderValue::as_bytes);
-            return Err(parent::fault(parent, parent::explain_407(parent, challenges)));
+            return Err(parent::parent_fault(parent, parent::explain_407(parent, challenges)));
         }
         let status = expected.check(&host, parts.status, &mut headers)?;
         let is_chunked = headers.contains_key(TRANSFER_ENCODING);
@@ -86,7 +86,7 @@ impl Upstreams {
     }
 
     /// Sends a request, and repeats it on another address of the host if the first address fails or has not responded
-    /// within `PAUSE`.
+    /// within `PAUSE_DURATION`.
     async fn send_hedged(
         &self,
         request: &OutgoingRequest<'_>,
@@ -94,20 +94,21 @@ impl Upstreams {
     ) -> Result<ExchangeResult, Fault> {
         let dialled = Mutex::default();
         let mut first = self.send_once(request, idle, None, &dialled).boxed();
-        let early = match tokio::time::timeout(PAUSE, &mut first).await {
+        let early = match tokio::time::timeout(PAUSE_DURATION, &mut first).await {
             Ok(Err(fault)) if matches!(fault.cause, Cause::Truncated { .. } | Cause::Tls { .. }) => Some(fault),
             Ok(answered) => return answered,
             Err(_) => None,
         };
         // A second attempt is pointless before a connection exists, because dialling already tries every address.
-        let to_blame = dialled.lock().filter(|_| self.0.connector.resolver.known(request.url.host()).len() > 1);
+        let to_blame =
+            dialled.lock().filter(|_| self.0.connector.resolver.cached_addresses(request.url.host()).len() > 1);
         let Some(address) = to_blame else {
             return match early {
                 Some(fault) => Err(fault),
                 None => first.await,
             };
         };
-        let silent = ServerState::Silent(request.url.clone());
+        let silent = ServerState::Unresponsive(request.url.clone());
         self.0.records.insert(address_of(request.host, address), silent, DEFAULT_TTL);
         let other = Mutex::default();
         let second = self.send_once(request, None, None, &other).boxed();
@@ -130,26 +131,26 @@ impl Upstreams {
             if let Hop::Direct(address) = idle.hop {
                 dialled.lock().replace(address);
             }
-            let (received, before) = (idle.received.clone(), idle.received.bytes());
+            let (received, before) = (idle.received.clone(), idle.received.total());
             match exchange::exchange(idle, head.clone(), None, host, timeout.head).await {
                 // The server closed the idle connection just as it was reused, so retry on a new one.
-                Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.bytes() == before => {}
+                Err(Fault { cause: Cause::Truncated { .. }, .. }) if received.total() == before => {}
                 answered => return answered,
             }
         }
         let mut connecting = self.0.connector.connect(url, head.headers(), timeout.connect, dialled).boxed();
-        let (stream, hop) = match tokio::time::timeout(PAUSE, &mut connecting).await {
+        let (stream, hop) = match tokio::time::timeout(PAUSE_DURATION, &mut connecting).await {
             Ok(connected) => connected?,
             Err(_) => {
                 // Mark the host as down while the attempt continues, so that other clients get a cached version without
                 // waiting.
-                let detail = format!("no response after {} ms", PAUSE.as_millis()).into();
+                let detail = format!("no response after {} ms", PAUSE_DURATION.as_millis()).into();
                 let fault = Fault::new(Cause::NoConnection { address: url.authority().into(), detail });
                 self.record_failure(url, head.headers().clone(), &fault);
                 connecting.await?
             }
         };
-        let connection = exchange::open(stream, hop, host, self.0.read_max).await?;
+        let connection = exchange::http_handshake(stream, hop, host, self.0.read_max).await?;
         exchange::exchange(connection, head.clone(), body, host, timeout.head).await
     }
 }
@@ -165,7 +166,7 @@ pub(super) fn copy_header_values(headers: &mut HeaderMap) {
 }
 
 /// Builds the request line and headers to send.
-fn outgoing(
+fn build_outgoing_request(
     method: &Method,
     url: &Url,
     mut headers: HeaderMap,
@@ -175,7 +176,7 @@ fn outgoing(
     let malformed = |what: &str| Fault::bad_request(format!("{what} cannot be sent in a request"));
     let target = if parent.is_some() { url.as_str() } else { url.path_and_query() };
     let uri: Uri = target.parse().map_err(|_| malformed("the URL"))?;
-    if let Some(value) = parent.and_then(parent::authorization) {
+    if let Some(value) = parent.and_then(parent::proxy_authorization) {
         let value = HeaderValue::try_from(value).map_err(|_| malformed("the parent proxy's password"))?;
         headers.insert(PROXY_AUTHORIZATION, value);
     }

@@ -4,7 +4,7 @@
 use http::{HeaderMap, StatusCode};
 
 use super::health::host_of;
-use super::records::{DEFAULT_TTL, RecordKind, ServerState};
+use super::records::{DEFAULT_TTL, FailureScope, ServerState};
 use super::{UpstreamResponse, Upstreams, parent};
 use crate::config::ParentProxy;
 use crate::content::Url;
@@ -18,8 +18,8 @@ impl Upstreams {
     /// Records whether a proxy blocked a package request. `is_page` means that the response has status 200 but is a web
     /// page instead of a package.
     pub fn detect_block(&self, url: &Url, response: &UpstreamResponse, is_page: bool) {
-        let name = (RecordKind::Page, host_of(url));
-        match blocked(self.0.connector.parent(url.host()), url, response.status, &response.headers, is_page) {
+        let name = (FailureScope::Page, host_of(url));
+        match block_fault(self.0.connector.parent_for(url.host()), url, response.status, &response.headers, is_page) {
             Some(fault) => {
                 tracing::debug!(%url, %fault, "the response is not a package");
                 self.0.records.insert(name, ServerState::Fault(fault), DEFAULT_TTL);
@@ -36,7 +36,7 @@ pub(super) fn is_squid_denial(status: StatusCode, headers: &HeaderMap) -> bool {
 }
 
 /// Returns a fault if the response appears to be a proxy's block page.
-fn blocked(
+fn block_fault(
     parent: Option<&ParentProxy>,
     url: &Url,
     status: StatusCode,
@@ -49,14 +49,14 @@ fn blocked(
     let permit = || format!("ask the proxy's administrator to allow this machine to download packages from {host}");
     match parent {
         Some(proxy) if is_squids => {
-            Some(parent::fault(proxy, format!("its access rules deny the request ({code}): {}", permit())))
+            Some(parent::parent_fault(proxy, format!("its access rules deny the request ({code}): {}", permit())))
         }
         Some(proxy) if is_page || is_refusal && is_web_page(headers) => {
             let detail = format!(
                 "received a web page instead of a package ({code}). If the page comes from the proxy, {}",
                 permit()
             );
-            Some(parent::fault(proxy, detail))
+            Some(parent::parent_fault(proxy, detail))
         }
         // An intercepting proxy cannot forge an HTTPS response.
         None if (is_page || is_squids) && !url.is_https() => {
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn web_page_over_direct_https_is_not_blamed_on_a_proxy() {
         let url = Url::parse("https://example.org/a.rpm").unwrap();
-        assert_eq!(blocked(None, &url, StatusCode::OK, &HeaderMap::new(), true), None);
+        assert_eq!(block_fault(None, &url, StatusCode::OK, &HeaderMap::new(), true), None);
     }
 
     #[test]
@@ -106,7 +106,7 @@ mod tests {
             (None, 403, vec![html], false, None),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let said = blocked(parent, &url, status, &HeaderMap::from_iter(headers), is_page);
+            let said = block_fault(parent, &url, status, &HeaderMap::from_iter(headers), is_page);
             let said = said.map(|fault| fault.to_string());
             assert_eq!(said.is_some(), expected.is_some(), "{status} {said:?}");
             let remedy = "ask the proxy's administrator to allow this machine to download packages from example.org";

@@ -13,23 +13,23 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
 use super::exchange::classify_error;
-use super::pool::{HttpConnection, Pool, Route};
+use super::pool::{ConnectionPool, HttpConnection, Route};
 use crate::fault::{Cause, Fault};
-use crate::os::rate::Limiter;
+use crate::os::rate::RateLimiter;
 
 /// A streaming response body. Dropping it before the end closes the connection.
 pub struct UpstreamBody {
     /// Bytes that were read ahead and have not been returned to the reader yet.
-    first: Option<Bytes>,
+    first_chunk: Option<Bytes>,
     /// Number of bytes remaining, if the length is known but hyper does not enforce it.
-    left: Option<u64>,
+    remaining: Option<u64>,
     incoming: Incoming,
     length: Option<u64>,
     has_end: bool,
     /// `None` once the connection has failed or has been returned to the pool.
     connection: Option<HttpConnection>,
     source: BodySource,
-    limiter: Arc<Limiter>,
+    limiter: Arc<RateLimiter>,
     stall: Duration,
     /// When the stall timeout expires. It applies only while waiting for data.
     deadline: Pin<Box<Sleep>>,
@@ -43,7 +43,7 @@ pub struct UpstreamBody {
 /// The host that sends a body, and the pool to which its connection is returned.
 pub(super) struct BodySource {
     pub(super) host: Arc<str>,
-    pub(super) pool: Arc<Pool>,
+    pub(super) pool: Arc<ConnectionPool>,
     pub(super) route: Route,
 }
 
@@ -56,15 +56,15 @@ impl UpstreamBody {
         announced: Option<u64>,
         connection: HttpConnection,
         source: BodySource,
-        limiter: Arc<Limiter>,
+        limiter: Arc<RateLimiter>,
         stall: Duration,
     ) -> Self {
         let counted = incoming.size_hint().exact();
         let left = announced.filter(|_| counted.is_none() && !is_chunked);
         let length = counted.or(left);
         let mut body = Self {
-            first: None,
-            left,
+            first_chunk: None,
+            remaining: left,
             length,
             has_end: is_chunked || length.is_some(),
             incoming,
@@ -88,16 +88,16 @@ impl UpstreamBody {
 
     /// Returns whether the body is delimited by a length or by chunked encoding. Otherwise a truncated body cannot be
     /// distinguished from a complete one.
-    pub fn has_end(&self) -> bool {
+    pub fn has_known_end(&self) -> bool {
         self.has_end
     }
 
     /// Reads up to `most` bytes. Returns them together with an error if the body is longer or could not be read
     /// completely.
-    pub async fn read(&mut self, most: usize) -> (Bytes, Result<(), Fault>) {
+    pub async fn read_up_to(&mut self, most: usize) -> (Bytes, Result<(), Fault>) {
         let mut all = BytesMut::new();
         let end = loop {
-            match self.chunk().await {
+            match self.next_chunk().await {
                 Ok(Some(piece)) => all.extend_from_slice(&piece),
                 Ok(None) => break Ok(()),
                 Err(fault) => break Err(fault),
@@ -114,13 +114,13 @@ impl UpstreamBody {
     /// Buffers the whole body, which the next read returns as one piece.
     ///
     /// # Errors
-    /// The same as for [`Self::chunk`].
+    /// The same as for [`Self::next_chunk`].
     pub(super) async fn read_ahead(&mut self) -> Result<(), Fault> {
         let mut all = BytesMut::new();
-        while let Some(piece) = self.chunk().await? {
+        while let Some(piece) = self.next_chunk().await? {
             all.extend_from_slice(&piece);
         }
-        self.first = Some(all.freeze()).filter(|all| !all.is_empty());
+        self.first_chunk = Some(all.freeze()).filter(|all| !all.is_empty());
         Ok(())
     }
 
@@ -133,19 +133,19 @@ impl UpstreamBody {
     /// Returns the first piece without consuming it. The piece is empty if the body is empty.
     ///
     /// # Errors
-    /// The same as for [`Self::chunk`].
-    pub async fn first(&mut self) -> Result<Bytes, Fault> {
-        self.first = self.chunk().await?;
-        Ok(self.first.clone().unwrap_or_default())
+    /// The same as for [`Self::next_chunk`].
+    pub async fn first_chunk(&mut self) -> Result<Bytes, Fault> {
+        self.first_chunk = self.next_chunk().await?;
+        Ok(self.first_chunk.clone().unwrap_or_default())
     }
 
     /// Returns the next piece, or `None` at the end of the body.
     ///
     /// # Errors
     /// Fails with `Stalled`, `Truncated` or `Malformed`, and closes the connection.
-    pub async fn chunk(&mut self) -> Result<Option<Bytes>, Fault> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Fault> {
         loop {
-            let Some(frame) = std::future::poll_fn(|cx| self.poll(cx)).await? else { return Ok(None) };
+            let Some(frame) = std::future::poll_fn(|cx| self.poll_next_frame(cx)).await? else { return Ok(None) };
             if let Ok(data) = frame.into_data()
                 && !data.is_empty()
             {
@@ -154,14 +154,14 @@ impl UpstreamBody {
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Fault>> {
-        if let Some(first) = self.first.take() {
+    fn poll_next_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Fault>> {
+        if let Some(first) = self.first_chunk.take() {
             return Poll::Ready(Ok(Some(Frame::data(first))));
         }
         if let Some(fault) = &self.fault {
             return Poll::Ready(Err(fault.clone()));
         }
-        if self.left == Some(0) {
+        if self.remaining == Some(0) {
             self.connection = None;
             return Poll::Ready(Ok(None));
         }
@@ -171,13 +171,13 @@ impl UpstreamBody {
         }
         match self.poll_incoming(cx) {
             Poll::Ready(Some(Ok(mut frame))) => {
-                if let (Some(left), Some(data)) = (&mut self.left, frame.data_mut()) {
+                if let (Some(left), Some(data)) = (&mut self.remaining, frame.data_mut()) {
                     data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
                     *left -= data.len() as u64;
                 }
                 let received = frame.data_ref().map_or(0, |data| data.len() as u64);
                 self.is_waiting = false;
-                let wait = self.limiter.take(received, Instant::now());
+                let wait = self.limiter.reserve(received, Instant::now());
                 self.pause = (!wait.is_zero()).then(|| Box::pin(tokio::time::sleep(wait)));
                 self.release_at_end();
                 Poll::Ready(Ok(Some(frame)))
@@ -186,7 +186,7 @@ impl UpstreamBody {
                 let fault = classify_error(&self.source.host, &error);
                 Poll::Ready(Err(self.abort(fault.cause)))
             }
-            Poll::Ready(None) if self.left.is_some() => {
+            Poll::Ready(None) if self.remaining.is_some() => {
                 let detail = "the server closed the connection early".into();
                 Poll::Ready(Err(self.abort(Cause::Truncated { host: self.source.host.clone(), detail })))
             }
@@ -194,7 +194,7 @@ impl UpstreamBody {
                 self.release();
                 Poll::Ready(Ok(None))
             }
-            Poll::Pending => self.wait(cx),
+            Poll::Pending => self.poll_stall_timeout(cx),
         }
     }
 
@@ -203,7 +203,7 @@ impl UpstreamBody {
         for _ in 0..2 {
             if let Some(connection) = &mut self.connection {
                 // If the connection has ended, the body reports the reason.
-                let _ = connection.poll(cx);
+                let _ = connection.poll_connection(cx);
             }
             let polled = Pin::new(&mut self.incoming).poll_frame(cx);
             if polled.is_ready() {
@@ -214,7 +214,7 @@ impl UpstreamBody {
     }
 
     /// Waits for data, and fails when the stall timeout expires.
-    fn wait<T>(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Fault>> {
+    fn poll_stall_timeout<T>(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, Fault>> {
         if !std::mem::replace(&mut self.is_waiting, true) {
             self.deadline.as_mut().reset(Instant::now() + self.stall);
         }
@@ -248,16 +248,16 @@ impl Body for UpstreamBody {
     type Error = Fault;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
-        self.poll(cx).map(Result::transpose)
+        self.poll_next_frame(cx).map(Result::transpose)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.first.is_none() && (self.left == Some(0) || self.incoming.is_end_stream())
+        self.first_chunk.is_none() && (self.remaining == Some(0) || self.incoming.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {
-        let first = self.first.as_ref().map_or(0, |first| first.len() as u64);
-        self.left
+        let first = self.first_chunk.as_ref().map_or(0, |first| first.len() as u64);
+        self.remaining
             .or(self.incoming.size_hint().exact())
             .map_or_else(SizeHint::default, |rest| SizeHint::with_exact(first + rest))
     }

@@ -14,12 +14,12 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, Sign
 
 /// A verifier that accepts both CA-issued and directly trusted certificates.
 #[derive(Debug)]
-pub(super) struct Certificates {
+pub(super) struct CertificateVerifier {
     authorities: Arc<WebPkiServerVerifier>,
     trusted: HashSet<CertificateDer<'static>>,
 }
 
-impl Certificates {
+impl CertificateVerifier {
     /// Trusts these certificates and any that they issued. Returns `None` if none of them is usable.
     pub(super) fn trusting(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Option<Self> {
         let mut roots = RootCertStore::empty();
@@ -29,7 +29,7 @@ impl Certificates {
     }
 }
 
-impl ServerCertVerifier for Certificates {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
@@ -44,7 +44,7 @@ impl ServerCertVerifier for Certificates {
             Err(Error::InvalidCertificate(
                 error @ (Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } | BadEncoding),
             )) => Err(error.into()),
-            Err(_) if self.trusted.contains(own) => is_for(own, name).map(|()| ServerCertVerified::assertion()),
+            Err(_) if self.trusted.contains(own) => matches_host(own, name).map(|()| ServerCertVerified::assertion()),
             verified => verified,
         }
     }
@@ -74,7 +74,7 @@ impl ServerCertVerifier for Certificates {
 
 /// Checks that a trusted certificate is valid for `host`. Falls back to the common name if there are no alternative
 /// names.
-fn is_for(trusted: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
+fn matches_host(trusted: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
     match verify_server_name(&ParsedCertificate::try_from(trusted)?, host) {
         Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }))
             if presented.is_empty() && has_common_name(trusted, &host.to_str()) =>

@@ -14,10 +14,10 @@ use tokio::time::{Instant, timeout_at};
 use super::destination::{self, ListenAddress};
 use super::dial::dial;
 use super::parent;
-use super::records::{RecordKey, RecordKind, ServerRecords};
+use super::records::{FailureScope, RecordKey, ServerRecords};
 use super::resolve::HostResolver;
 use super::stream::Stream;
-use super::tls::Tls;
+use super::tls::TlsClient;
 use crate::config::{self, ParentProxy};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -42,9 +42,9 @@ impl std::fmt::Display for Hop {
 /// Opens connections to upstream servers and to the parent proxy.
 pub(super) struct Connector {
     config: config::Upstream,
-    own: ListenAddress,
+    listen_address: ListenAddress,
     pub(super) resolver: HostResolver,
-    pub(super) tls: Tls,
+    pub(super) tls: TlsClient,
     records: Arc<ServerRecords>,
     /// Counts the connections to the parent proxy: each holds a clone.
     place: Arc<()>,
@@ -57,15 +57,15 @@ impl Connector {
         config: config::Upstream,
         own: ListenAddress,
         resolver: HostResolver,
-        tls: Tls,
+        tls: TlsClient,
         records: Arc<ServerRecords>,
     ) -> Self {
-        Self { config, own, resolver, tls, records, place: Arc::default(), permitted: Mutex::default() }
+        Self { config, listen_address: own, resolver, tls, records, place: Arc::default(), permitted: Mutex::default() }
     }
 
     /// Returns the parent proxy that requests for this host use, if any.
-    pub(super) fn parent(&self, host: &str) -> Option<&ParentProxy> {
-        self.config.proxy.as_ref().filter(|_| !parent::bypasses(&self.config.no_proxy, host))
+    pub(super) fn parent_for(&self, host: &str) -> Option<&ParentProxy> {
+        self.config.proxy.as_ref().filter(|_| !parent::bypasses_parent(&self.config.no_proxy, host))
     }
 
     /// Connects to the server of a URL. With a parent proxy, plain HTTP connects to the proxy itself, and HTTPS uses a
@@ -80,7 +80,7 @@ impl Connector {
     ) -> Result<(Stream, Hop), Fault> {
         let deadline = Deadline::after(timeout);
         let tunnelled = url.is_https().then_some(headers);
-        let (stream, hop) = self.reach(url.host(), url.port(), tunnelled, deadline).await?;
+        let (stream, hop) = self.open_stream(url.host(), url.port(), tunnelled, deadline).await?;
         if let Hop::Direct(address) = hop {
             reached.lock().replace(address);
         }
@@ -92,14 +92,14 @@ impl Connector {
 
     /// Connects to a host, directly or through the parent proxy. If `hops` is given, requests a tunnel from the proxy
     /// with those headers. Otherwise the caller speaks plain HTTP to the proxy.
-    pub(super) async fn reach(
+    pub(super) async fn open_stream(
         &self,
         host: &str,
         port: u16,
         hops: Option<&HeaderMap>,
         deadline: Deadline,
     ) -> Result<(Stream, Hop), Fault> {
-        let Some(parent) = self.parent(host) else {
+        let Some(parent) = self.parent_for(host) else {
             let (stream, address) = self.dial(host, port, deadline).await?;
             return Ok((stream, Hop::Direct(address)));
         };
@@ -107,14 +107,14 @@ impl Connector {
         let mut stream = self.dial_parent(parent, deadline).await?;
         if let Some(hops) = hops {
             let opening = parent::open_tunnel(parent, &mut stream, host, port, hops);
-            deadline.limit(opening, |late| parent::fault(parent, format!("no tunnel to {host} {late}"))).await?;
+            deadline.limit(opening, |late| parent::parent_fault(parent, format!("no tunnel to {host} {late}"))).await?;
         }
         Ok((stream, Hop::Parent(parent.host.clone())))
     }
 
     /// Performs the TLS handshake with `host`. The timeout message refers to the host as `name`.
     async fn start_tls(&self, host: &str, stream: Stream, name: &str, deadline: Deadline) -> Result<Stream, Fault> {
-        let late = |late| no_connection(name, format!("the TLS handshake did not complete {late}"));
+        let late = |late| no_connection_fault(name, format!("the TLS handshake did not complete {late}"));
         deadline.limit(self.tls.handshake(host, stream), late).await
     }
 
@@ -133,22 +133,24 @@ impl Connector {
         }
         permitted.sort_by_cached_key(|address| self.records.get(&address_of(host, *address)).is_some());
         match refusal {
-            Some((address, why)) if permitted.is_empty() => Err(forbidden(refusal_fault(host, address, why))),
-            _ => race(host, &permitted, deadline).await.map(|(stream, address)| (Stream::plain(stream), address)),
+            Some((address, why)) if permitted.is_empty() => Err(forbidden_fault(refusal_fault(host, address, why))),
+            _ => race_connections(host, &permitted, deadline)
+                .await
+                .map(|(stream, address)| (Stream::plain(stream), address)),
         }
     }
 
     pub(super) async fn dial_parent(&self, parent: &ParentProxy, deadline: Deadline) -> Result<Stream, Fault> {
         let dialled = self.dial_proxy(&parent.host, parent.port, deadline).await;
-        let stream = dialled.map_err(|fault| parent::unreachable_fault(&parent::name(parent), fault))?;
+        let stream = dialled.map_err(|fault| parent::unreachable_fault(&parent::parent_name(parent), fault))?;
         let stream = Stream::to_parent(stream, self.place.clone());
         if !parent.is_tls {
             return Ok(stream);
         }
-        self.start_tls(&parent.host, stream, &parent::name(parent), deadline).await
+        self.start_tls(&parent.host, stream, &parent::parent_name(parent), deadline).await
     }
 
-    pub(super) fn permitted(&self, host: &str) {
+    pub(super) fn record_permitted(&self, host: &str) {
         let mut last = self.permitted.lock();
         if last.as_deref() != Some(host) {
             *last = Some(host.into());
@@ -172,7 +174,7 @@ impl Connector {
         if addresses.iter().any(|address| self.is_own(*address)) {
             return Err(parent::loop_fault(host, port));
         }
-        race(host, &addresses, deadline).await.map(|(stream, _)| stream)
+        race_connections(host, &addresses, deadline).await.map(|(stream, _)| stream)
     }
 
     async fn resolve(&self, host: &str, deadline: Deadline) -> Result<Vec<IpAddr>, Fault> {
@@ -184,7 +186,7 @@ impl Connector {
     }
 
     fn check_address(&self, address: SocketAddr) -> Result<(), &'static str> {
-        destination::check_address(address.ip(), address.port(), &self.config.allow, &self.own)?;
+        destination::check_address(address.ip(), address.port(), &self.config.allow, &self.listen_address)?;
         match !address.ip().is_loopback() && self.is_own(address) {
             true => Err(destination::SELF_REFUSAL),
             false => Ok(()),
@@ -194,13 +196,13 @@ impl Connector {
     /// Returns whether `address` is this node's own listening address.
     fn is_own(&self, address: SocketAddr) -> bool {
         let ip = address.ip().to_canonical();
-        let is_here = || self.own.addresses.contains(&ip) || net::is_local(ip);
-        address.port() == self.own.port && is_here()
+        let is_here = || self.listen_address.addresses.contains(&ip) || net::is_local(ip);
+        address.port() == self.listen_address.port && is_here()
     }
 
     fn check_host(&self, host: &str, port: u16) -> Result<(), Fault> {
-        destination::check_host(host, port, &self.config.allow, &self.own)
-            .map_err(|why| forbidden(format!("{host}: {why}")))
+        destination::check_host(host, port, &self.config.allow, &self.listen_address)
+            .map_err(|why| forbidden_fault(format!("{host}: {why}")))
     }
 }
 
@@ -213,28 +215,32 @@ pub(super) fn sort_for(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
 /// Returns the record name for one address of a host. It includes the host, so that a failure does not affect other
 /// hosts at the same address.
 pub(super) fn address_of(host: &str, address: SocketAddr) -> RecordKey {
-    (RecordKind::Address, format!("{host} at {address}"))
+    (FailureScope::Address, format!("{host} at {address}"))
 }
 
-async fn race(host: &str, addresses: &[SocketAddr], deadline: Deadline) -> Result<(TcpStream, SocketAddr), Fault> {
-    deadline.limit(dial(addresses), |late| no_connection(host, format!("no response {late}"))).await
+async fn race_connections(
+    host: &str,
+    addresses: &[SocketAddr],
+    deadline: Deadline,
+) -> Result<(TcpStream, SocketAddr), Fault> {
+    deadline.limit(dial(addresses), |late| no_connection_fault(host, format!("no response {late}"))).await
 }
 
 /// Explains why an address is blocked and, if possible, how to allow it.
 fn refusal_fault(host: &str, address: SocketAddr, why: &str) -> String {
     let ip = address.ip().to_string();
-    let what = if ip == host { ip } else { format!("{host} is {ip}") };
+    let message = if ip == host { ip } else { format!("{host} is {ip}") };
     match why {
-        destination::SELF_REFUSAL => format!("{what}: {why}"),
-        _ => format!("{what}: {why} (the administrator can allow it with `[upstream] allow = [\"{address}\"]`)"),
+        destination::SELF_REFUSAL => format!("{message}: {why}"),
+        _ => format!("{message}: {why} (the administrator can allow it with `[upstream] allow = [\"{address}\"]`)"),
     }
 }
 
-fn no_connection(to: &str, detail: String) -> Fault {
+fn no_connection_fault(to: &str, detail: String) -> Fault {
     Fault::new(Cause::NoConnection { address: to.into(), detail: detail.into() })
 }
 
-fn forbidden(detail: String) -> Fault {
+fn forbidden_fault(detail: String) -> Fault {
     Fault::new(Cause::DestinationForbidden { detail: detail.into() })
 }
 

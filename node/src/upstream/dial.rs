@@ -16,7 +16,7 @@ use crate::fault::{Cause, Fault};
 use crate::os::hedge::HedgedAttempts;
 
 /// Delay before the next address is tried in parallel (RFC 8305 section 5).
-const STAGGER: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Receive buffer size for loopback connections, such as to a local parent proxy. Loopback has no latency that a large
 /// buffer would hide. With the default of several megabytes, the server would occupy the CPU until the buffer is full,
@@ -29,7 +29,7 @@ const LOOPBACK_WINDOW: u32 = 512 * 1024;
 /// Fails with `Refused` if every routable address refused the connection, with `Limit` if this machine is out of
 /// resources, and otherwise with `NoConnection`.
 pub(super) async fn dial(addresses: &[SocketAddr]) -> Result<(TcpStream, SocketAddr), Fault> {
-    race(interleave(addresses), connect).await
+    race_connections(interleave_families(addresses), connect).await
 }
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
@@ -42,7 +42,7 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 }
 
 /// Alternates between address families, starting with that of the first address and otherwise keeping the order.
-fn interleave(addresses: &[SocketAddr]) -> VecDeque<SocketAddr> {
+fn interleave_families(addresses: &[SocketAddr]) -> VecDeque<SocketAddr> {
     let first_is_v6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (mut first, mut second): (VecDeque<_>, VecDeque<_>) =
         addresses.iter().copied().partition(|a: &SocketAddr| a.is_ipv6() == first_is_v6);
@@ -54,7 +54,7 @@ fn interleave(addresses: &[SocketAddr]) -> VecDeque<SocketAddr> {
     order
 }
 
-async fn race<T, F>(
+async fn race_connections<T, F>(
     addresses: VecDeque<SocketAddr>,
     dial: impl Fn(SocketAddr) -> F + Sync,
 ) -> Result<(T, SocketAddr), Fault>
@@ -64,7 +64,7 @@ where
 {
     let dial = &dial;
     let attempt = |address| async move { (address, dial(address).await) }.boxed();
-    let mut attempts = HedgedAttempts::new(STAGGER, addresses.into_iter().map(attempt));
+    let mut attempts = HedgedAttempts::new(ATTEMPT_DELAY, addresses.into_iter().map(attempt));
     let mut failures = Vec::new();
     while let Some((address, outcome)) = attempts.next().await {
         match outcome {
@@ -128,8 +128,8 @@ mod tests {
     fn address_families_are_interleaved() {
         let list = addresses(&["[::1]:1", "[::2]:1", "[::3]:1", "1.0.0.1:1", "1.0.0.2:1"]);
         let expected = addresses(&["[::1]:1", "1.0.0.1:1", "[::2]:1", "1.0.0.2:1", "[::3]:1"]);
-        assert_eq!(interleave(&list), expected);
-        assert!(interleave(&[]).is_empty());
+        assert_eq!(interleave_families(&list), expected);
+        assert!(interleave_families(&[]).is_empty());
     }
 
     #[test]
@@ -146,7 +146,7 @@ mod tests {
         let list = addresses(&["[::1]:1", "1.0.0.1:1"]);
         let start = tokio::time::Instant::now();
         let dialled = Mutex::new(Vec::new());
-        let (_, winner) = race(list.clone().into(), |address| {
+        let (_, winner) = race_connections(list.clone().into(), |address| {
             dialled.lock().push((address, start.elapsed()));
             async move {
                 match address.is_ipv6() {
@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(winner, list[1]);
         let dialled = dialled.into_inner();
         assert_eq!(dialled[0], (list[0], Duration::ZERO));
-        assert!(dialled[1].1 >= STAGGER && dialled[1].1 < STAGGER * 2);
+        assert!(dialled[1].1 >= ATTEMPT_DELAY && dialled[1].1 < ATTEMPT_DELAY * 2);
     }
 
     #[tokio::test(start_paused = true)]
@@ -170,7 +170,7 @@ mod tests {
         let fail = |kinds: [io::ErrorKind; 3]| {
             let list = list.clone();
             async move {
-                race(list.clone().into(), |address| {
+                race_connections(list.clone().into(), |address| {
                     let index = list.iter().position(|a| *a == address).unwrap();
                     async move { Err::<(), _>(io::Error::from(kinds[index])) }
                 })

@@ -29,7 +29,12 @@ const HEADERS_MAX: usize = 512;
 pub type RequestBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
 /// Starts an HTTP/1.1 client on a stream. Each read returns at most `read_max` bytes.
-pub(super) async fn open(stream: Stream, hop: Hop, host: &Arc<str>, read_max: usize) -> Result<HttpConnection, Fault> {
+pub(super) async fn http_handshake(
+    stream: Stream,
+    hop: Hop,
+    host: &Arc<str>,
+    read_max: usize,
+) -> Result<HttpConnection, Fault> {
     let received = stream.received();
     let opened = http1::Builder::new()
         .title_case_headers(true)
@@ -56,7 +61,7 @@ pub(super) async fn exchange(
     host: &Arc<str>,
     timeout: Duration,
 ) -> Result<(Response<Incoming>, HttpConnection), Fault> {
-    let received_before = connection.received.bytes();
+    let received_before = connection.received.total();
     connection.received.begin_response();
     let sent = Arc::new(AtomicU64::new(0));
     let body = match body {
@@ -83,7 +88,7 @@ pub(super) async fn exchange(
             }
         };
         return Err(match fault.cause {
-            Cause::Truncated { host, .. } if connection.received.bytes() == received_before => {
+            Cause::Truncated { host, .. } if connection.received.total() == received_before => {
                 Fault::new(Cause::Truncated {
                     host,
                     detail: "the server closed the connection without a response".into(),

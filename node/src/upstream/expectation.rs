@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 
 use crate::fault::{Cause, Fault};
 use crate::rules::quirks;
-use crate::rules::resume::{ContentRange, decimal};
+use crate::rules::resume::{ContentRange, parse_decimal};
 
 /// The properties of a request that determine which responses are valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(super) struct ExpectedResponse {
 }
 
 impl ExpectedResponse {
-    pub(super) fn of(headers: &HeaderMap) -> Self {
+    pub(super) fn for_request(headers: &HeaderMap) -> Self {
         let has = |names: &[HeaderName]| names.iter().any(|name| headers.contains_key(name));
         Self {
             range: has(&[RANGE]),
@@ -43,13 +43,14 @@ impl ExpectedResponse {
         status: StatusCode,
         headers: &mut HeaderMap,
     ) -> Result<StatusCode, Fault> {
-        let range = ContentRange::of(headers);
+        let range = ContentRange::from_headers(headers);
         if let Some(range) = &range {
             headers.insert(CONTENT_RANGE, range.to_value());
         }
         // Some servers send 206 with the complete content although no range was requested.
-        let is_whole =
-            status == StatusCode::PARTIAL_CONTENT && !self.range && range.is_some_and(|range| range.is_all());
+        let is_whole = status == StatusCode::PARTIAL_CONTENT
+            && !self.range
+            && range.is_some_and(|range| range.covers_whole_file());
         let status = if is_whole && is_valid_partial(headers) { StatusCode::OK } else { status };
         if is_whole {
             headers.remove(CONTENT_RANGE);
@@ -79,7 +80,7 @@ fn normalise_framing(status: StatusCode, headers: &mut HeaderMap) -> Result<(), 
     if status == StatusCode::NO_CONTENT {
         headers.remove(CONTENT_LENGTH);
     }
-    match length(headers)? {
+    match content_length(headers)? {
         Some(length) => headers.insert(CONTENT_LENGTH, HeaderValue::from(length)),
         None => None,
     };
@@ -87,11 +88,11 @@ fn normalise_framing(status: StatusCode, headers: &mut HeaderMap) -> Result<(), 
 }
 
 /// Returns the `Content-Length`. Repeated values are allowed if they are identical (RFC 9110 section 8.6).
-fn length(headers: &HeaderMap) -> Result<Option<u64>, &'static str> {
+fn content_length(headers: &HeaderMap) -> Result<Option<u64>, &'static str> {
     let mut length = None;
     for value in headers.get_all(CONTENT_LENGTH) {
         for number in value.as_bytes().split(|b| *b == b',') {
-            let number = decimal(number.trim_ascii()).ok_or("a Content-Length that is not a number")?;
+            let number = parse_decimal(number.trim_ascii()).ok_or("a Content-Length that is not a number")?;
             if length.replace(number).is_some_and(|earlier| earlier != number) {
                 return Err("more than one Content-Length");
             }
@@ -106,9 +107,10 @@ fn is_valid_partial(headers: &HeaderMap) -> bool {
     if !headers.contains_key(CONTENT_RANGE) {
         return text(CONTENT_TYPE).to_ascii_lowercase().starts_with("multipart/byteranges");
     }
-    let range = ContentRange::of(headers).filter(|range| range.is_possible());
-    let fits =
-        |range: ContentRange| length(headers).is_ok_and(|length| length.is_none_or(|length| range.is_of(length)));
+    let range = ContentRange::from_headers(headers).filter(|range| range.is_possible());
+    let fits = |range: ContentRange| {
+        content_length(headers).is_ok_and(|length| length.is_none_or(|length| range.has_length(length)))
+    };
     range.is_some_and(fits)
 }
 
@@ -124,10 +126,12 @@ mod tests {
         list.iter().map(|(n, v)| (n.parse::<HeaderName>().unwrap(), v.parse().unwrap())).collect()
     }
 
-    fn verdict(asked: &[(&str, &str)], status: u16, response: &[(&str, &str)]) -> Result<HeaderMap, Fault> {
+    fn check_response(asked: &[(&str, &str)], status: u16, response: &[(&str, &str)]) -> Result<HeaderMap, Fault> {
         let mut response = headers(response);
         let status = StatusCode::from_u16(status).unwrap();
-        ExpectedResponse::of(&headers(asked)).check(&"example.org".into(), status, &mut response).map(|_| response)
+        ExpectedResponse::for_request(&headers(asked))
+            .check(&"example.org".into(), status, &mut response)
+            .map(|_| response)
     }
 
     #[test]
@@ -164,14 +168,14 @@ mod tests {
             (&none, 304, &none, false),
             (&conditional, 304, &none, true),
         ] {
-            assert_eq!(verdict(asked, status, response).is_ok(), good, "{asked:?} {status} {response:?}");
+            assert_eq!(check_response(asked, status, response).is_ok(), good, "{asked:?} {status} {response:?}");
         }
     }
 
     #[test]
     fn framing_headers_are_normalised_or_rejected() {
         let length = |response: &[(&str, &str)]| {
-            verdict(&[], 200, response).map(|f| f.get(CONTENT_LENGTH).map(|v| v.to_str().unwrap().to_owned()))
+            check_response(&[], 200, response).map(|f| f.get(CONTENT_LENGTH).map(|v| v.to_str().unwrap().to_owned()))
         };
         assert_eq!(length(&[("content-length", "3")]).unwrap().as_deref(), Some("3"));
         assert_eq!(length(&[("content-length", "3"), ("content-length", "3")]).unwrap().as_deref(), Some("3"));
@@ -196,6 +200,6 @@ mod tests {
         ] {
             assert!(length(bad).is_err(), "{bad:?}");
         }
-        assert!(verdict(&[], 204, &[("content-length", "3")]).unwrap().is_empty());
+        assert!(check_response(&[], 204, &[("content-length", "3")]).unwrap().is_empty());
     }
 }

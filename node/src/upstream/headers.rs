@@ -15,7 +15,7 @@ const HOP_BY_HOP: [&str; 7] =
 
 /// End-to-end headers that are kept even if `Connection` lists them. Removing one would change the message's meaning,
 /// allow more caching than the origin intended, or hide a proxy loop.
-const PROTECTED: [HeaderName; 12] = [
+const PROTECTED_HEADERS: [HeaderName; 12] = [
     HOST,
     CONTENT_LENGTH,
     CACHE_CONTROL,
@@ -38,7 +38,7 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .filter_map(|name| name.trim().parse().ok())
-        .filter(|name| !PROTECTED.contains(name))
+        .filter(|name| !PROTECTED_HEADERS.contains(name))
         .collect();
     for name in named {
         headers.remove(name);
@@ -48,7 +48,7 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
 
 /// Prepares request headers for sending. `Host` is later derived from the URL, and `Expect` has already been handled. A
 /// `Content-Length` without a body is removed, because the server would read the next request as that body.
-pub(super) fn prepare(headers: &mut HeaderMap, has_body: bool) {
+pub(super) fn prepare_request_headers(headers: &mut HeaderMap, has_body: bool) {
     strip_hop_by_hop(headers);
     headers.remove(EXPECT);
     headers.remove(HOST);
@@ -126,7 +126,7 @@ mod tests {
     fn content_length_without_body_is_removed() {
         for (length, has_body, stays) in [("5", true, true), ("5", false, false), ("0", false, true)] {
             let mut map = headers(&[("content-length", length)]);
-            prepare(&mut map, has_body);
+            prepare_request_headers(&mut map, has_body);
             assert_eq!(map.contains_key(CONTENT_LENGTH), stays, "{length} {has_body}");
         }
     }

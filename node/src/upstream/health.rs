@@ -8,7 +8,7 @@ use http::{HeaderMap, Method, StatusCode};
 use tokio::sync::Semaphore;
 
 use super::attempt::copy_header_values;
-use super::records::{DEFAULT_TTL, RecordKey, RecordKind, ServerState};
+use super::records::{DEFAULT_TTL, FailureScope, RecordKey, ServerState};
 use super::{Request, Timeouts, UpstreamResponse, Upstreams, headers, parent};
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
@@ -16,7 +16,7 @@ use crate::os::clock::Timestamp;
 use crate::os::{entropy, tasks};
 use crate::rules::quirks;
 
-/// How long `reaches` waits. The apt proxy detection script allows each node only one second.
+/// How long `is_reachable` waits. The apt proxy detection script allows each node only one second.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum `Retry-After` delay that is honoured.
@@ -31,32 +31,32 @@ static PROBES_MAX: Semaphore = Semaphore::const_new(64);
 
 impl Upstreams {
     /// Returns the recorded fault if this URL is busy or its host is unreachable.
-    pub fn down(&self, url: &Url) -> Option<Fault> {
+    pub fn outage_fault(&self, url: &Url) -> Option<Fault> {
         let records = &self.0.records;
         records
-            .fault(&(RecordKind::Url, url.to_string()))
-            .or_else(|| self.route_to(url).find_map(|host| records.down(&host)))
+            .fault(&(FailureScope::Url, url.to_string()))
+            .or_else(|| self.route_to(url).find_map(|host| records.outage_fault(&host)))
     }
 
     /// Records that this URL's host sent content that does not match the repository's checksum.
     pub fn distrust(&self, url: &Url, fault: &Fault) {
-        self.0.records.insert((RecordKind::Content, host_of(url)), ServerState::Fault(fault.clone()), DEFAULT_TTL);
+        self.0.records.insert((FailureScope::Content, host_of(url)), ServerState::Fault(fault.clone()), DEFAULT_TTL);
     }
 
     /// Returns whether this URL's host has recently sent content with a wrong checksum.
     pub fn is_distrusted(&self, url: &Url) -> bool {
-        self.0.records.get(&(RecordKind::Content, host_of(url))).is_some()
+        self.0.records.get(&(FailureScope::Content, host_of(url))).is_some()
     }
 
     /// Returns whether this URL's host is reachable, sending a request if there is no recent record. If the response
     /// takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was down the last time.
-    pub async fn reaches(&self, url: &Url) -> bool {
-        if self.down(url).is_some() {
+    pub async fn is_reachable(&self, url: &Url) -> bool {
+        if self.outage_fault(url).is_some() {
             return false;
         }
         let records = &self.0.records;
         if records
-            .get(&(RecordKind::Host, host_of(url)))
+            .get(&(FailureScope::Host, host_of(url)))
             .is_some_and(|record| matches!(record.reason, ServerState::Responding))
         {
             return true;
@@ -73,14 +73,14 @@ impl Upstreams {
     }
 
     /// Lists the hosts and URLs that are currently avoided or tried last, each with the reason.
-    pub fn health(&self) -> Vec<(String, Fault)> {
+    pub fn failing_hosts(&self) -> Vec<(String, Fault)> {
         self.0.records.faults()
     }
 
     /// Probes an unreachable host with exponential backoff until it responds or its record expires. The probe is an
     /// HTTP request, because a host can accept connections without responding. It requests `/` first: any response
     /// shows that the host is up, whereas the failed URL may simply be slow.
-    fn probe(self, host: RecordKey, since: Timestamp, url: Url, headers: HeaderMap) -> BoxFuture<'static, ()> {
+    fn probe_until_up(self, host: RecordKey, since: Timestamp, url: Url, headers: HeaderMap) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut wait = PROBE_DELAY_MIN;
             for attempt in 0_u32.. {
@@ -89,7 +89,7 @@ impl Upstreams {
                 if !self.0.records.is_down_since(&host, since) {
                     return;
                 }
-                let (method, range) = quirks::probe(attempt);
+                let (method, range) = quirks::probe_request(attempt);
                 let mut headers = headers.clone();
                 headers.extend(range.map(|range| (RANGE, range)));
                 let url = url.with_path_and_query("/").ok().filter(|_| attempt % 4 < 2).unwrap_or(url.clone());
@@ -108,7 +108,7 @@ impl Upstreams {
         for host in self.route_to(url) {
             records.insert(host, ServerState::Responding, DEFAULT_TTL);
         }
-        let name = (RecordKind::Url, url.to_string());
+        let name = (FailureScope::Url, url.to_string());
         match retry_after(&response.headers, self.0.clock.now(), BUSY_MAX).filter(|_| is_busy(response.status)) {
             Some(wait) => {
                 let fault = Fault::status(url.host(), response.status, &response.headers);
@@ -126,22 +126,22 @@ impl Upstreams {
         }
         // With a parent proxy, a connection failure concerns the proxy and therefore every host behind it.
         let parent = self.parent_of(url).filter(|_| is_no_connection);
-        let host = (RecordKind::Host, parent.unwrap_or_else(|| host_of(url)));
-        if let Some(since) = self.0.records.failed(&host, fault, url) {
+        let host = (FailureScope::Host, parent.unwrap_or_else(|| host_of(url)));
+        if let Some(since) = self.0.records.record_failure(&host, fault, url) {
             headers::keep_only_client_identity(&mut headers);
             copy_header_values(&mut headers);
-            tasks::spawn("probe", self.clone().probe(host, since, url.clone(), headers));
+            tasks::spawn("probe", self.clone().probe_until_up(host, since, url.clone(), headers));
         }
     }
 
     /// Returns the record names of the parent proxy, if one is used, and of the URL's server.
     fn route_to(&self, url: &Url) -> impl Iterator<Item = RecordKey> {
-        self.parent_of(url).into_iter().chain([host_of(url)]).map(|host| (RecordKind::Host, host))
+        self.parent_of(url).into_iter().chain([host_of(url)]).map(|host| (FailureScope::Host, host))
     }
 
     /// Returns the parent proxy's name in the records, if this URL goes through it.
     pub(super) fn parent_of(&self, url: &Url) -> Option<String> {
-        let parent = self.0.connector.parent(url.host())?;
+        let parent = self.0.connector.parent_for(url.host())?;
         Some(format!("parent {}", parent::authority(&parent.host, parent.port)))
     }
 }
@@ -162,12 +162,14 @@ pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp, longest: Duration
     let wait = match value.parse::<u64>() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) if !value.is_empty() && value.bytes().all(|b| b.is_ascii_digit()) => longest,
-        Err(_) => date(value)?.since(headers.get(DATE).and_then(|now| date(now.to_str().ok()?)).unwrap_or(now)),
+        Err(_) => {
+            parse_date(value)?.since(headers.get(DATE).and_then(|now| parse_date(now.to_str().ok()?)).unwrap_or(now))
+        }
     };
     Some(wait.min(longest)).filter(|wait| !wait.is_zero())
 }
 
-fn date(text: &str) -> Option<Timestamp> {
+fn parse_date(text: &str) -> Option<Timestamp> {
     httpdate::parse_http_date(text).ok().map(Timestamp::from_system_time)
 }
 

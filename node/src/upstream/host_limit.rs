@@ -26,15 +26,15 @@ const LONG_WAIT: Duration = Duration::from_secs(3);
 
 /// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum RequestPurpose {
     /// A metadata request or a HEAD request.
     Metadata,
     /// A package, or anything else that may be large.
     Package,
 }
 
-impl Purpose {
-    pub(super) fn of(method: &Method, url: &Url) -> Self {
+impl RequestPurpose {
+    pub(super) fn from_request(method: &Method, url: &Url) -> Self {
         let is_small = || matches!(classify(url).class, Class::ImmutableMetadata | Class::MutableMetadata);
         if method == Method::HEAD || is_small() { Self::Metadata } else { Self::Package }
     }
@@ -64,22 +64,22 @@ impl HostLimit {
     pub(super) async fn acquire(
         &self,
         host: String,
-        purpose: Purpose,
+        purpose: RequestPurpose,
         time_limit: Duration,
     ) -> Result<ConnectionPermit, Fault> {
-        let limits = self.limits(&host);
+        let limits = self.permits_for(&host);
         let in_turn = async {
             let package = match purpose {
-                Purpose::Package => permit(&limits.packages).await,
-                Purpose::Metadata => None,
+                RequestPurpose::Package => acquire_permit(&limits.packages).await,
+                RequestPurpose::Metadata => None,
             };
-            [permit(&limits.regular).await, package]
+            [acquire_permit(&limits.regular).await, package]
         };
         let after_long = async {
             sleep(LONG_WAIT).await;
             tokio::select! {
-                usual = permit(&limits.regular) => [usual, None],
-                extra = permit(&limits.extra) => [extra, None],
+                usual = acquire_permit(&limits.regular) => [usual, None],
+                extra = acquire_permit(&limits.extra) => [extra, None],
             }
         };
         let either = async {
@@ -99,7 +99,7 @@ impl HostLimit {
     }
 
     /// Returns the host's limits, and drops the state of hosts that are no longer in use.
-    fn limits(&self, host: &str) -> Arc<HostPermits> {
+    fn permits_for(&self, host: &str) -> Arc<HostPermits> {
         let mut hosts = self.0.lock();
         hosts.retain(|_, limits| Arc::strong_count(limits) > 1);
         hosts.entry(host.to_owned()).or_default().clone()
@@ -114,7 +114,7 @@ impl Default for HostPermits {
     }
 }
 
-async fn permit(limit: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+async fn acquire_permit(limit: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
     limit.clone().acquire_owned().await.ok()
 }
 
@@ -130,7 +130,7 @@ mod tests {
     /// Takes all immediately available permits. Returns them with the first request that has to wait.
     fn fill(
         limit: &Arc<HostLimit>,
-        purpose: Purpose,
+        purpose: RequestPurpose,
     ) -> (Vec<ConnectionPermit>, BoxFuture<'static, Result<ConnectionPermit, Fault>>) {
         let mut places = Vec::new();
         loop {
@@ -146,10 +146,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn metadata_has_reserved_connections_and_priority() {
         let limit = Arc::new(HostLimit::default());
-        let (mut packages, mut package) = fill(&limit, Purpose::Package);
-        let (metadata, mut index) = fill(&limit, Purpose::Metadata);
+        let (mut packages, mut package) = fill(&limit, RequestPurpose::Package);
+        let (metadata, mut index) = fill(&limit, RequestPurpose::Metadata);
         assert_eq!((packages.len(), metadata.len()), (PACKAGES_MAX, USUAL_MAX - PACKAGES_MAX));
-        assert!(limit.acquire("b:80".into(), Purpose::Package, TIMEOUT).now_or_never().is_some(), "another host");
+        assert!(
+            limit.acquire("b:80".into(), RequestPurpose::Package, TIMEOUT).now_or_never().is_some(),
+            "another host"
+        );
         packages.pop();
         assert!(package.as_mut().now_or_never().is_none());
         let index = index.as_mut().now_or_never().unwrap();
@@ -157,21 +160,21 @@ mod tests {
         assert!(package.as_mut().now_or_never().is_some());
         drop((packages, metadata, index, package));
         assert!(limit.0.lock().values().all(|limits| Arc::strong_count(limits) == 1));
-        let _other = limit.limits("b:80");
+        let _other = limit.permits_for("b:80");
         assert_eq!(limit.0.lock().len(), 1, "nothing is kept of a host that is not in use");
     }
 
     #[tokio::test(start_paused = true)]
     async fn long_wait_grants_extra_connections_up_to_hard_limit() {
         let (limit, start) = (Arc::new(HostLimit::default()), Instant::now());
-        let (mut all, waiting) = fill(&limit, Purpose::Package);
+        let (mut all, waiting) = fill(&limit, RequestPurpose::Package);
         all.push(waiting.await.ok().unwrap());
         assert_eq!(start.elapsed(), LONG_WAIT);
         while all.len() < CONNECTIONS_MAX {
-            all.push(limit.acquire("a:80".into(), Purpose::Package, TIMEOUT).await.ok().unwrap());
+            all.push(limit.acquire("a:80".into(), RequestPurpose::Package, TIMEOUT).await.ok().unwrap());
         }
         let start = Instant::now();
-        let fault = limit.acquire("a:80".into(), Purpose::Metadata, TIMEOUT).await.err().unwrap();
+        let fault = limit.acquire("a:80".into(), RequestPurpose::Metadata, TIMEOUT).await.err().unwrap();
         assert_eq!((fault.label(), start.elapsed()), ("limit", TIMEOUT));
         assert!(fault.to_string().contains("32 connections that a node opens to a:80"), "{fault}");
     }
@@ -179,8 +182,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cancelled_waiter_does_not_leak_permit() {
         let limit = Arc::new(HostLimit::default());
-        let (mut packages, gone) = fill(&limit, Purpose::Package);
-        let (_, mut stays) = fill(&limit, Purpose::Package);
+        let (mut packages, gone) = fill(&limit, RequestPurpose::Package);
+        let (_, mut stays) = fill(&limit, RequestPurpose::Package);
         // The freed permit goes to a waiter that is dropped without being polled.
         packages.pop();
         drop(gone);

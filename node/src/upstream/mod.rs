@@ -40,30 +40,30 @@ pub use connect::Hop;
 pub use destination::ListenAddress;
 pub use exchange::RequestBody;
 pub use headers::{client_identity_headers, strip_hop_by_hop};
-pub use redirect::{resolve, same_server};
-pub use registries::registry;
+pub use redirect::{resolve_reference, same_server};
+pub use registries::registry_key;
 pub use stream::Stream;
 
 use crate::config;
 use crate::content::Url;
 use crate::fault::{Cause, ErrorSource, Fault};
 use crate::os::clock::Clock;
-use crate::os::rate::Limiter;
+use crate::os::rate::RateLimiter;
 use connect::{Connector, Deadline};
 use health::{host_of, is_busy};
-use host_limit::{ConnectionPermit, HostLimit, Purpose};
-use pool::Pool;
-use records::{RecordKind, ServerRecords};
-use registries::Tokens;
+use host_limit::{ConnectionPermit, HostLimit, RequestPurpose};
+use pool::ConnectionPool;
+use records::{FailureScope, ServerRecords};
+use registries::TokenCache;
 use resolve::HostResolver;
-use tls::Tls;
+use tls::TlsClient;
 
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const READ_MAX: usize = 1024 * 1024;
 
 /// After this long without a response, another address is tried. After this long without a connection, the host counts
 /// as down.
-const PAUSE: Duration = Duration::from_secs(5);
+const PAUSE_DURATION: Duration = Duration::from_secs(5);
 
 /// Connect timeout for a host that is recorded as unreachable. An unresponsive name server can use 5 seconds of it.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -120,15 +120,15 @@ pub struct UpstreamResponse {
 
 /// The upstream HTTP client. Cheap to clone.
 #[derive(Clone)]
-pub struct Upstreams(Arc<Inner>);
+pub struct Upstreams(Arc<UpstreamsInner>);
 
-struct Inner {
+struct UpstreamsInner {
     connector: Connector,
-    pool: Arc<Pool>,
+    pool: Arc<ConnectionPool>,
     host_limit: HostLimit,
     records: Arc<ServerRecords>,
-    tokens: Tokens,
-    limiter: Arc<Limiter>,
+    tokens: TokenCache,
+    limiter: Arc<RateLimiter>,
     /// Maximum read size: [`READ_MAX`], or less under a rate limit so that data arrives evenly.
     read_max: usize,
     clock: Clock,
@@ -136,18 +136,24 @@ struct Inner {
 
 impl Upstreams {
     pub fn new(config: &config::Upstream, own: ListenAddress, clock: Clock) -> Self {
-        Self::with(config, own, HostResolver::new(clock.clone()), Tls::default(), clock)
+        Self::from_parts(config, own, HostResolver::new(clock.clone()), TlsClient::default(), clock)
     }
 
-    fn with(config: &config::Upstream, own: ListenAddress, resolver: HostResolver, tls: Tls, clock: Clock) -> Self {
+    fn from_parts(
+        config: &config::Upstream,
+        own: ListenAddress,
+        resolver: HostResolver,
+        tls: TlsClient,
+        clock: Clock,
+    ) -> Self {
         let records = Arc::new(ServerRecords::new(clock.clone()));
-        Self(Arc::new(Inner {
+        Self(Arc::new(UpstreamsInner {
             connector: Connector::new(config.clone(), own, resolver, tls, records.clone()),
-            pool: Arc::new(Pool::new(clock.clone())),
+            pool: Arc::new(ConnectionPool::new(clock.clone())),
             host_limit: HostLimit::default(),
             records,
-            tokens: Tokens::default(),
-            limiter: Arc::new(Limiter::new(config.rate_limit)),
+            tokens: TokenCache::default(),
+            limiter: Arc::new(RateLimiter::new(config.rate_limit)),
             read_max: config
                 .rate_limit
                 .map_or(READ_MAX, |rate| usize::try_from(rate / 4).unwrap_or(READ_MAX).clamp(8192, READ_MAX)),
@@ -156,14 +162,14 @@ impl Upstreams {
     }
 
     /// Resolves a host name. Returns an empty list if resolution fails.
-    pub async fn addresses(&self, host: &str) -> Vec<IpAddr> {
+    pub async fn resolved_addresses(&self, host: &str) -> Vec<IpAddr> {
         self.0.connector.resolver.resolve(host).await.unwrap_or_default()
     }
 
     /// Divides the upstream rate limit among `nodes` nodes, including this one. Returns whether this node is currently
     /// using its share, which is always false if there is no limit.
     pub fn share_rate_limit(&self, nodes: usize) -> bool {
-        self.0.limiter.share(nodes);
+        self.0.limiter.share_among(nodes);
         self.0.limiter.is_in_use(tokio::time::Instant::now())
     }
 
@@ -172,7 +178,7 @@ impl Upstreams {
         let mut tick = tokio::time::interval(Duration::from_secs(1));
         loop {
             tick.tick().await;
-            self.0.pool.sweep();
+            self.0.pool.close_expired();
         }
     }
 
@@ -180,7 +186,7 @@ impl Upstreams {
     ///
     /// # Errors
     /// If none can be loaded, returns a message with the cause and the remedy.
-    pub async fn load_roots(&self) -> Result<(), String> {
+    pub async fn load_ca_certificates(&self) -> Result<(), String> {
         self.0.connector.tls.config().await.map(drop)
     }
 
@@ -228,8 +234,8 @@ impl Upstreams {
     /// # Errors
     /// The same as for [`Self::fetch`].
     pub async fn fetch_known(&self, mut request: Request, by_digest: bool) -> Result<UpstreamResponse, Fault> {
-        let target = if by_digest { redirect::parse_location } else { redirect::target };
-        if self.0.records.down(&(RecordKind::Host, host_of(&request.url))).is_some() {
+        let target = if by_digest { redirect::parse_location } else { redirect::redirect_target };
+        if self.0.records.outage_fault(&(FailureScope::Host, host_of(&request.url))).is_some() {
             request.timeouts.connect = request.timeouts.connect.min(DOWN_TIMEOUT);
         }
         let mut seen = vec![request.url.clone()];
@@ -258,7 +264,7 @@ impl Upstreams {
             if !same_server(&request.url, &target) {
                 headers::keep_only_safe(&mut request.headers);
             }
-            redirect = redirect::read(response).await;
+            redirect = redirect::buffer_redirect_body(response).await;
             seen.push(target.clone());
             request.url = target;
         }
@@ -266,7 +272,7 @@ impl Upstreams {
 
     /// Sends one of the node's own requests as soon as the host's connection limit allows.
     async fn send_with_permit(&self, request: Request) -> Result<UpstreamResponse, Fault> {
-        let purpose = Purpose::of(&request.method, &request.url);
+        let purpose = RequestPurpose::from_request(&request.method, &request.url);
         // A parent proxy limits the connections to itself, regardless of the destination.
         let host = self.parent_of(&request.url).unwrap_or_else(|| host_of(&request.url));
         let permit = self.0.host_limit.acquire(host, purpose, request.timeouts.connect).await?;
@@ -278,14 +284,14 @@ impl Upstreams {
     ///
     /// # Errors
     /// Fails if no connection is established within `timeout`.
-    pub async fn tunnel(
+    pub async fn open_tunnel(
         &self,
         host: &str,
         port: u16,
         hops: &HeaderMap,
         timeout: Duration,
     ) -> Result<(Stream, Hop), Fault> {
-        let reach = || self.0.connector.reach(host, port, Some(hops), Deadline::after(timeout)).boxed();
+        let reach = || self.0.connector.open_stream(host, port, Some(hops), Deadline::after(timeout)).boxed();
         self.retry_until_accepted(host, timeout, reach, |_| false).await
     }
 }

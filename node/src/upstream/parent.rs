@@ -29,18 +29,18 @@ pub(super) fn authority(host: &str, port: u16) -> String {
 }
 
 /// Creates a fault that is attributed to the parent proxy.
-pub(super) fn fault(parent: &ParentProxy, detail: String) -> Fault {
+pub(super) fn parent_fault(parent: &ParentProxy, detail: String) -> Fault {
     Fault::new(Cause::Parent { proxy: authority(&parent.host, parent.port).into(), detail: detail.into() })
 }
 
 /// Creates a fault for a denial by the proxy's access rules. It is retryable, because the cause may be a connection
 /// limit.
-fn forbidden(parent: &ParentProxy, detail: String) -> Fault {
-    Fault { retry: Retry::SameSource, ..fault(parent, detail) }
+fn forbidden_fault(parent: &ParentProxy, detail: String) -> Fault {
+    Fault { retry: Retry::SameSource, ..parent_fault(parent, detail) }
 }
 
 /// Returns the description of the parent proxy for use in messages.
-pub(super) fn name(parent: &ParentProxy) -> String {
+pub(super) fn parent_name(parent: &ParentProxy) -> String {
     format!("the parent proxy {} (`[upstream] proxy`)", authority(&parent.host, parent.port))
 }
 
@@ -81,7 +81,10 @@ impl Upstreams {
         let read = match timeout(time_limit, asking).await {
             Ok(read) => read.unwrap_or(0),
             Err(_) => {
-                return Err(fault(parent, format!("the proxy did not respond within {} s", time_limit.as_secs())));
+                return Err(parent_fault(
+                    parent,
+                    format!("the proxy did not respond within {} s", time_limit.as_secs()),
+                ));
             }
         };
         check_probe_response(parent, &head[..read])
@@ -112,14 +115,14 @@ fn check_probe_response(parent: &ParentProxy, head: &[u8]) -> Result<(), Fault> 
         Some(403) => {
             let detail = "its access rules deny this machine or allow only some servers (403). In squid.conf, the line that \
              allows this machine must come before `http_access deny all`";
-            return Err(forbidden(parent, detail.into()));
+            return Err(forbidden_fault(parent, detail.into()));
         }
-        Some(407) => explain_407(parent, challenges(head)),
+        Some(407) => explain_407(parent, auth_challenges(head)),
         Some(_) => return Ok(()),
         None if head.is_empty() => "the proxy closed the connection without a response".into(),
         None => "the service on that port is not an HTTP proxy".into(),
     };
-    Err(fault(parent, why))
+    Err(parent_fault(parent, why))
 }
 
 /// Requests a tunnel on a new connection to the parent proxy. The caller must apply a timeout. `Via` and `CDN-Loop` are
@@ -139,27 +142,29 @@ where
 {
     let target = authority(host, port);
     let credentials = credentials_line(parent);
-    let hops: String = ["Via", "CDN-Loop"].into_iter().map(|name| lines(headers, name)).collect();
+    let hops: String = ["Via", "CDN-Loop"].into_iter().map(|name| header_lines(headers, name)).collect();
     let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{hops}{credentials}\r\n");
     let broken = |error: std::io::Error| match error.kind() {
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
             let detail = "the proxy closed the connection without a response".into();
-            Fault::new(Cause::Truncated { host: name(parent).into(), detail })
+            Fault::new(Cause::Truncated { host: parent_name(parent).into(), detail })
         }
-        _ => fault(parent, format!("CONNECT {target}: {error}")),
+        _ => parent_fault(parent, format!("CONNECT {target}: {error}")),
     };
     stream.write_all(request.as_bytes()).await.map_err(broken)?;
     let head = read_head(stream).await.map_err(broken)?;
     match status_of(&head) {
         Some(200..=299) => Ok(()),
-        Some(407) => Err(fault(parent, format!("CONNECT {target}: {}", explain_407(parent, challenges(&head))))),
-        Some(508) => Err(fault(parent, format!("CONNECT {target}: proxy loop detected (508)"))),
+        Some(407) => {
+            Err(parent_fault(parent, format!("CONNECT {target}: {}", explain_407(parent, auth_challenges(&head)))))
+        }
+        Some(508) => Err(parent_fault(parent, format!("CONNECT {target}: proxy loop detected (508)"))),
         Some(403) => {
             let permit = "ask the proxy's administrator to allow this request from this machine";
-            Err(forbidden(parent, format!("CONNECT {target}: its access rules deny the request (403): {permit}")))
+            Err(forbidden_fault(parent, format!("CONNECT {target}: its access rules deny the request (403): {permit}")))
         }
-        Some(status) => Err(fault(parent, format!("CONNECT {target} failed with status {status}"))),
-        None => Err(fault(parent, format!("the response to CONNECT {target} is not valid HTTP"))),
+        Some(status) => Err(parent_fault(parent, format!("CONNECT {target} failed with status {status}"))),
+        None => Err(parent_fault(parent, format!("the response to CONNECT {target} is not valid HTTP"))),
     }
 }
 
@@ -183,7 +188,7 @@ pub(super) fn explain_407<'a>(parent: &ParentProxy, challenges: impl IntoIterato
 }
 
 /// Returns the `Proxy-Authenticate` values in raw response headers.
-fn challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn auth_challenges(head: &[u8]) -> impl Iterator<Item = &[u8]> {
     const NAME: &[u8] = b"proxy-authenticate:";
     let lines = head.split(|byte| *byte == b'\n');
     lines
@@ -200,7 +205,7 @@ pub(super) fn loop_fault(host: &str, port: u16) -> Fault {
 }
 
 /// Formats all values of a header as HTTP header lines.
-fn lines(headers: &HeaderMap, name: &str) -> String {
+fn header_lines(headers: &HeaderMap, name: &str) -> String {
     let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     values.map(|value| format!("{name}: {value}\r\n")).collect()
 }
@@ -226,17 +231,17 @@ fn status_of(head: &[u8]) -> Option<u16> {
 
 /// Returns the `Proxy-Authorization` header line, or an empty string if no credentials are configured.
 fn credentials_line(parent: &ParentProxy) -> String {
-    authorization(parent).map(|value| format!("Proxy-Authorization: {value}\r\n")).unwrap_or_default()
+    proxy_authorization(parent).map(|value| format!("Proxy-Authorization: {value}\r\n")).unwrap_or_default()
 }
 
 /// `Basic` credentials (RFC 7617) for a parent.
-pub(super) fn authorization(parent: &ParentProxy) -> Option<String> {
+pub(super) fn proxy_authorization(parent: &ParentProxy) -> Option<String> {
     parent.credentials.as_ref().map(|secret| format!("Basic {}", BASE64.encode(secret.0.as_bytes())))
 }
 
 /// Returns whether requests for `host` bypass the parent proxy. `no_proxy` contains addresses, CIDR ranges, `*` and
 /// domain names. A domain also matches its subdomains, with or without a leading `.` or `*.`.
-pub(super) fn bypasses(no_proxy: &[String], host: &str) -> bool {
+pub(super) fn bypasses_parent(no_proxy: &[String], host: &str) -> bool {
     no_proxy.iter().map(|entry| entry.trim().to_ascii_lowercase()).any(|entry| {
         let name = entry.trim_start_matches('*').trim_start_matches('.');
         let in_net = || matches!((entry.parse::<ipnet::IpNet>(), host.parse::<IpAddr>()), (Ok(net), Ok(ip)) if net.contains(&ip));
@@ -265,10 +270,10 @@ mod tests {
             ("2001:db8::1", true),
             ("2001:db8::2", false),
         ] {
-            assert_eq!(bypasses(&entries, host), expected, "{host}");
+            assert_eq!(bypasses_parent(&entries, host), expected, "{host}");
         }
-        assert!(bypasses(&["*".into()], "anything"));
-        assert!(!bypasses(&["".into()], "anything"));
+        assert!(bypasses_parent(&["*".into()], "anything"));
+        assert!(!bypasses_parent(&["".into()], "anything"));
     }
 
     fn parent(credentials: Option<&str>) -> ParentProxy {
@@ -295,7 +300,7 @@ mod tests {
         assert!(probe_request(&some, "a:1").contains("\r\nProxy-Authorization: Basic dTpw\r\n"));
     }
 
-    async fn tunnel_answered(response: &'static [u8]) -> (Result<(), Fault>, Vec<u8>) {
+    async fn tunnel_with_response(response: &'static [u8]) -> (Result<(), Fault>, Vec<u8>) {
         let (mut near, mut far) = tokio::io::duplex(32 * 1024);
         let parent = parent(Some("u:p"));
         far.write_all(response).await.unwrap();
@@ -312,7 +317,7 @@ mod tests {
 
     #[tokio::test]
     async fn connect_request_is_well_formed_and_refusals_are_explained() {
-        let (outcome, asked) = tunnel_answered(b"HTTP/1.1 200 Connection established\r\nX: y\r\n\r\n").await;
+        let (outcome, asked) = tunnel_with_response(b"HTTP/1.1 200 Connection established\r\nX: y\r\n\r\n").await;
         assert_eq!(outcome, Ok(()));
         let expected = "CONNECT [2001:db8::1]:443 HTTP/1.1\r\nHost: [2001:db8::1]:443\r\nVia: 1.1 a\r\nVia: 1.1 c\r\nCDN-Loop: b\r\n\
              Proxy-Authorization: Basic dTpw\r\n\r\n";
@@ -325,11 +330,11 @@ mod tests {
             (b"HTTP/1.1 2000 OK\r\n\r\n", "not valid HTTP"),
             (b"SSH-2.0-x\r\n\r\n", "not valid HTTP"),
         ] {
-            let fault = tunnel_answered(response).await.0.unwrap_err();
+            let fault = tunnel_with_response(response).await.0.unwrap_err();
             assert!(fault.to_string().contains(word), "{fault}");
             assert_eq!(fault.label(), "parent-proxy");
         }
         static ENDLESS: [u8; HEAD_MAX + 1] = [b'x'; HEAD_MAX + 1];
-        assert!(tunnel_answered(&ENDLESS).await.0.unwrap_err().to_string().contains("not terminated"));
+        assert!(tunnel_with_response(&ENDLESS).await.0.unwrap_err().to_string().contains("not terminated"));
     }
 }

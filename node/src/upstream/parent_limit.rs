@@ -35,13 +35,13 @@ impl Upstreams {
         let mut forbidden = 0;
         loop {
             let answered = attempt().await;
-            let Some(parent) = self.0.connector.parent(host) else { return answered };
+            let Some(parent) = self.0.connector.parent_for(host) else { return answered };
             let is_closed = match &answered {
                 Err(Fault { cause: Cause::Truncated { .. }, .. }) => true,
                 Err(Fault { cause: Cause::Parent { .. }, retry: Retry::SameSource, .. }) => false,
                 Ok(response) if is_forbidden(response) => false,
                 Ok(_) => {
-                    self.0.connector.permitted(host);
+                    self.0.connector.record_permitted(host);
                     return answered;
                 }
                 Err(_) => return answered,

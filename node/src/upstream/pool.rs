@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::RequestBody;
 use super::connect::Hop;
 use super::host_limit::{CONNECTIONS_MAX, ConnectionPermit};
-use super::stream::ReadBytes;
+use super::stream::ReceivedBytesCounter;
 use crate::os::clock::{Clock, Timestamp};
 
 const IDLE_TIME: Duration = Duration::from_secs(15);
@@ -30,7 +30,7 @@ pub(super) struct HttpConnection {
     /// The hyper future that performs the I/O, or `None` once the connection has ended.
     driver: Option<Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>>,
     /// Counts the bytes received on this connection.
-    pub(super) received: ReadBytes,
+    pub(super) received: ReceivedBytesCounter,
     pub(super) hop: Hop,
     /// The per-host permit, held while a request that is subject to the limit uses the connection.
     pub(super) permit: Option<ConnectionPermit>,
@@ -40,14 +40,14 @@ impl HttpConnection {
     pub(super) fn new(
         sender: SendRequest<RequestBody>,
         driver: impl Future<Output = hyper::Result<()>> + Send + 'static,
-        received: ReadBytes,
+        received: ReceivedBytesCounter,
         hop: Hop,
     ) -> Self {
         Self { sender, driver: Some(Box::pin(driver)), received, hop, permit: None }
     }
 
-    /// Performs pending I/O. Returns `ReadyBytes` when the connection has ended.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    /// Performs pending I/O. Returns `Ready` when the connection has ended.
+    pub(super) fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(driver) = &mut self.driver else { return Poll::Ready(()) };
         // Errors are reported through the response future or the body.
         let ended = driver.as_mut().poll(cx).map(drop);
@@ -60,7 +60,7 @@ impl HttpConnection {
     /// Runs a future that needs the connection to be driven.
     pub(super) async fn drive<F: Future>(&mut self, mut future: Pin<&mut F>) -> F::Output {
         std::future::poll_fn(|cx| {
-            let _ = self.poll(cx);
+            let _ = self.poll_connection(cx);
             future.as_mut().poll(cx)
         })
         .await
@@ -69,13 +69,13 @@ impl HttpConnection {
     /// Returns whether the connection appears to be open and ready for another request.
     fn is_idle(&mut self) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
-        self.poll(&mut cx).is_pending() && self.sender.is_ready()
+        self.poll_connection(&mut cx).is_pending() && self.sender.is_ready()
     }
 }
 
 /// The idle connections. Idle time is measured with the node's clock, so that connections also expire while the machine
 /// is suspended.
-pub(super) struct Pool {
+pub(super) struct ConnectionPool {
     idle: Mutex<Vec<IdleConnection>>,
     clock: Clock,
 }
@@ -86,14 +86,14 @@ struct IdleConnection {
     since: Timestamp,
 }
 
-impl Pool {
+impl ConnectionPool {
     pub(super) fn new(clock: Clock) -> Self {
         Self { idle: Mutex::default(), clock }
     }
 
     /// Takes the most recently used open connection for a route.
     pub(super) fn take(&self, route: &Route) -> Option<HttpConnection> {
-        self.sweep();
+        self.close_expired();
         let mut all = self.idle.lock();
         while let Some(last) = all.iter().rposition(|idle| idle.route == *route) {
             let mut connection = all.remove(last).connection;
@@ -111,7 +111,7 @@ impl Pool {
         if !connection.is_idle() {
             return;
         }
-        self.sweep();
+        self.close_expired();
         let mut all = self.idle.lock();
         if all.len() < IDLE_MAX && all.iter().filter(|idle| idle.route == *route).count() < IDLE_PER_ROUTE_MAX {
             all.push(IdleConnection { route: route.clone(), connection, since: self.clock.now() });
@@ -123,7 +123,7 @@ impl Pool {
     }
 
     /// Closes connections that have been idle for `IDLE_TIME`.
-    pub(super) fn sweep(&self) {
+    pub(super) fn close_expired(&self) {
         let now = self.clock.now();
         self.idle.lock().retain(|idle| now.since(idle.since) < IDLE_TIME);
     }

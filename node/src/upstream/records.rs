@@ -17,10 +17,10 @@ const RECORDS_MAX: usize = 2048;
 pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(600);
 
 /// The key of a record: the kind of subject, and its name as shown in messages.
-pub(super) type RecordKey = (RecordKind, String);
+pub(super) type RecordKey = (FailureScope, String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum RecordKind {
+pub(super) enum FailureScope {
     /// The reachability of a server (`host:port`) or the parent proxy.
     Host,
     /// An unresponsive address of a host. Other addresses are tried first.
@@ -41,7 +41,7 @@ pub(super) enum ServerState {
     /// The server responded recently, so it does not need to be probed.
     Responding,
     /// The server accepts connections, but a request for this URL timed out. Possibly only that URL is slow.
-    Silent(Url),
+    Unresponsive(Url),
     Fault(Fault),
 }
 
@@ -84,7 +84,7 @@ impl ServerRecords {
     }
 
     /// Returns the fault if the host is down. Each call extends the record's lifetime, which keeps the probes running.
-    pub(super) fn down(&self, host: &RecordKey) -> Option<Fault> {
+    pub(super) fn outage_fault(&self, host: &RecordKey) -> Option<Fault> {
         let now = self.clock.now();
         match self.table.lock().get_mut(host)? {
             ServerRecord { reason: ServerState::Fault(fault), until, .. } if now < *until => {
@@ -107,7 +107,7 @@ impl ServerRecords {
 
     /// Records that a request for `url` failed. Returns the current time if this failure marks the host as down. A
     /// response timeout does so only after two different URLs have timed out with no response in between.
-    pub(super) fn failed(&self, host: &RecordKey, fault: &Fault, url: &Url) -> Option<Timestamp> {
+    pub(super) fn record_failure(&self, host: &RecordKey, fault: &Fault, url: &Url) -> Option<Timestamp> {
         let now = self.clock.now();
         let is_silent = matches!(fault.cause, Cause::NoResponse { .. });
         let mut table = self.table.lock();
@@ -117,8 +117,8 @@ impl ServerRecords {
                 *known = fault.clone();
                 return None;
             }
-            Some(ServerState::Silent(other)) if is_silent && other == url => return None,
-            Some(ServerState::Responding) | None if is_silent => (ServerState::Silent(url.clone()), None),
+            Some(ServerState::Unresponsive(other)) if is_silent && other == url => return None,
+            Some(ServerState::Responding) | None if is_silent => (ServerState::Unresponsive(url.clone()), None),
             _ => (ServerState::Fault(fault.clone()), Some(now)),
         };
         insert(&mut table, host.clone(), reason, now, DEFAULT_TTL);
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     fn host(name: &str) -> RecordKey {
-        (RecordKind::Host, name.into())
+        (FailureScope::Host, name.into())
     }
 
     fn url(path: &str) -> Url {
@@ -178,53 +178,53 @@ mod tests {
     fn record_affects_only_its_subject_until_expired_or_removed() {
         let (records, clock) = records();
         for name in ["a:80", "b:80"] {
-            records.insert((RecordKind::Content, name.into()), ServerState::Fault(refused()), DEFAULT_TTL);
+            records.insert((FailureScope::Content, name.into()), ServerState::Fault(refused()), DEFAULT_TTL);
         }
-        records.remove(&(RecordKind::Content, "b:80".into()));
-        assert!(records.down(&host("a:80")).is_none());
+        records.remove(&(FailureScope::Content, "b:80".into()));
+        assert!(records.outage_fault(&host("a:80")).is_none());
         clock.advance(DEFAULT_TTL - Duration::from_secs(1));
         assert_eq!(records.faults(), [("a:80".to_owned(), refused())]);
         clock.advance(Duration::from_secs(1));
-        assert!(records.faults().is_empty() && records.get(&(RecordKind::Content, "a:80".into())).is_none());
+        assert!(records.faults().is_empty() && records.get(&(FailureScope::Content, "a:80".into())).is_none());
     }
 
     #[test]
     fn timeouts_on_one_path_do_not_mark_host_down() {
         let (records, a) = (records().0, host("a:80"));
         let silent = Fault::new(Cause::NoResponse { host: "a".into(), waited_ms: 30_000 });
-        let is_down = |path: &str| records.failed(&a, &silent, &url(path)).is_some();
+        let is_down = |path: &str| records.record_failure(&a, &silent, &url(path)).is_some();
         assert!(!is_down("/x") && !is_down("/x"), "however often");
-        assert!(records.down(&a).is_none() && records.faults().is_empty());
+        assert!(records.outage_fault(&a).is_none() && records.faults().is_empty());
         records.insert(a.clone(), ServerState::Responding, DEFAULT_TTL);
         assert!(!is_down("/y"), "it has answered in between");
         assert!(is_down("/x"));
-        assert_eq!(records.down(&a), Some(silent.clone()));
+        assert_eq!(records.outage_fault(&a), Some(silent.clone()));
     }
 
     #[test]
     fn host_stays_down_until_it_responds_or_record_expires() {
         let (records, clock) = records();
         let (a, b) = (host("a:80"), host("b:80"));
-        let since = records.failed(&a, &refused(), &url("/")).unwrap();
-        assert!(records.failed(&b, &refused(), &url("/")).is_some());
+        let since = records.record_failure(&a, &refused(), &url("/")).unwrap();
+        assert!(records.record_failure(&b, &refused(), &url("/")).is_some());
         clock.advance(DEFAULT_TTL / 2);
-        assert!(records.failed(&b, &refused(), &url("/")).is_none(), "that is known");
-        assert!(records.down(&a).is_some());
+        assert!(records.record_failure(&b, &refused(), &url("/")).is_none(), "that is known");
+        assert!(records.outage_fault(&a).is_some());
         clock.advance(DEFAULT_TTL / 2);
         assert_eq!((records.is_down_since(&a, since), records.is_down_since(&b, since)), (true, false));
-        assert!(records.down(&b).is_none() && records.was_down(&b));
+        assert!(records.outage_fault(&b).is_none() && records.was_down(&b));
         records.insert(a.clone(), ServerState::Responding, DEFAULT_TTL);
-        assert!(records.down(&a).is_none() && !records.is_down_since(&a, since) && !records.was_down(&a));
+        assert!(records.outage_fault(&a).is_none() && !records.is_down_since(&a, since) && !records.was_down(&a));
     }
 
     #[test]
     fn full_table_evicts_record_that_expires_first() {
         let (records, clock) = records();
         for i in 0..=RECORDS_MAX {
-            records.failed(&host(&i.to_string()), &refused(), &url("/"));
+            records.record_failure(&host(&i.to_string()), &refused(), &url("/"));
             clock.advance(Duration::from_millis(1));
         }
         assert_eq!(records.faults().len(), RECORDS_MAX);
-        assert!(records.down(&host("0")).is_none() && records.down(&host("1")).is_some());
+        assert!(records.outage_fault(&host("0")).is_none() && records.outage_fault(&host("1")).is_some());
     }
 }

@@ -24,7 +24,7 @@ pub fn same_server(a: &Url, b: &Url) -> bool {
 
 /// Buffers a redirect's body so that its connection can be reused. Returns the response for possible forwarding, or
 /// `None` if the body is too long, of unknown length or unreadable.
-pub(super) async fn read(mut response: UpstreamResponse) -> Option<UpstreamResponse> {
+pub(super) async fn buffer_redirect_body(mut response: UpstreamResponse) -> Option<UpstreamResponse> {
     response.body.length().filter(|length| *length <= BODY_MAX)?;
     response.body.read_ahead().await.ok()?;
     Some(response)
@@ -32,7 +32,7 @@ pub(super) async fn read(mut response: UpstreamResponse) -> Option<UpstreamRespo
 
 /// Returns the redirect target if it is safe to follow. Downgrades from HTTPS to HTTP and other URL schemes are left to
 /// the client.
-pub(super) fn target(asked: &Url, location: &[u8]) -> Option<Url> {
+pub(super) fn redirect_target(asked: &Url, location: &[u8]) -> Option<Url> {
     parse_location(asked, location).filter(|target| target.is_https() || !asked.is_https())
 }
 
@@ -49,11 +49,11 @@ pub(super) fn parse_location(asked: &Url, location: &[u8]) -> Option<Url> {
             other => drop(write!(reference, "%{other:02X}")),
         }
     }
-    resolve(asked, &reference)
+    resolve_reference(asked, &reference)
 }
 
 /// Resolves a URL reference against `base`.
-pub fn resolve(base: &Url, reference: &str) -> Option<Url> {
+pub fn resolve_reference(base: &Url, reference: &str) -> Option<Url> {
     let reference = reference.split('#').next().unwrap_or_default();
     if has_scheme(reference) {
         return Url::parse(reference).ok();
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn references_resolve_as_in_rfc_3986() {
         let base = Url::parse("http://a/b/c/d;p?q").unwrap();
-        assert_eq!(resolve(&base, "").unwrap(), base);
+        assert_eq!(resolve_reference(&base, "").unwrap(), base);
         for (reference, expected) in [
             ("http://G/x", "http://g/x"),
             ("g", "http://a/b/c/g"),
@@ -147,7 +147,7 @@ mod tests {
             ("1:b", "http://a/b/c/1:b"),
             ("%2e%2e/x%0d%0ay", "http://a/b/c/%2e%2e/x%0d%0ay"),
         ] {
-            assert_eq!(target(&base, reference.as_bytes()).unwrap().as_str(), expected, "{reference:?}");
+            assert_eq!(redirect_target(&base, reference.as_bytes()).unwrap().as_str(), expected, "{reference:?}");
         }
     }
 
@@ -155,19 +155,19 @@ mod tests {
     fn unsafe_or_invalid_locations_are_not_followed() {
         let https = Url::parse("https://a/b").unwrap();
         for bad in ["http://a/b", "ftp://a/", "file:///etc/passwd", "mailto:x", "http://u:p@a/", "http://", " "] {
-            assert_eq!(target(&https, bad.as_bytes()), None, "{bad:?}");
+            assert_eq!(redirect_target(&https, bad.as_bytes()), None, "{bad:?}");
         }
         for (odd, expected) in [(&b" a b "[..], "https://a/a%20b"), (b"/\xe9?x y", "https://a/%E9?x%20y")] {
-            assert_eq!(target(&https, odd).unwrap().as_str(), expected);
+            assert_eq!(redirect_target(&https, odd).unwrap().as_str(), expected);
         }
-        assert_eq!(target(&https, b"//c/d").unwrap().as_str(), "https://c/d");
+        assert_eq!(redirect_target(&https, b"//c/d").unwrap().as_str(), "https://c/d");
     }
 
     proptest::proptest! {
         #[test]
         fn arbitrary_location_yields_valid_url_or_none(location in "[./a:?#%]{0,20}") {
             let base = Url::parse("http://a/b/c").unwrap();
-            if let Some(url) = target(&base, location.as_bytes()) {
+            if let Some(url) = redirect_target(&base, location.as_bytes()) {
                 proptest::prop_assert!(Url::parse(url.as_str()).is_ok());
             }
         }

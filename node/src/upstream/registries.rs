@@ -19,10 +19,10 @@ use quick_cache::sync::Cache;
 use serde::Deserialize;
 
 use super::health::{host_of, retry_after};
-use super::records::{RecordKey, RecordKind, ServerState};
+use super::records::{FailureScope, RecordKey, ServerState};
 use super::{Request, Timeouts, UpstreamResponse, Upstreams, redirect};
 use crate::content::{KeyHash, Url};
-use crate::family::{Kind, RegistryPath};
+use crate::family::{RegistryPath, ResourceKind};
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 
@@ -41,7 +41,7 @@ const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_MAX: usize = 256 * 1024;
 
 /// Lifetime of a token whose response has no `expires_in`.
-const LIFETIME: Duration = Duration::from_secs(60);
+const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Delay before a request is retried after a 429 that names no longer time.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -53,14 +53,14 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 const LIMITED_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// The `Accept` header for manifests. A registry can refuse or convert a manifest whose media type is not listed.
-const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
+const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json, */*;q=0.5";
 
 /// Cached token servers, anonymous tokens and backoff state for container registries.
-pub(super) struct Tokens {
+pub(super) struct TokenCache {
     /// The token server of each registry that has required a token.
     servers: Cache<String, Arc<TokenServer>>,
-    tokens: Cache<Scope, Arc<RegistryToken>, TokenBytes>,
+    tokens: Cache<TokenScope, Arc<RegistryToken>, TokenBytes>,
     /// The last pause of each registry that has responded only with 429 since then.
     backoffs: Cache<String, Duration>,
 }
@@ -68,15 +68,15 @@ pub(super) struct Tokens {
 #[derive(Clone)]
 struct TokenBytes;
 
-impl Weighter<Scope, Arc<RegistryToken>> for TokenBytes {
-    fn weight(&self, scope: &Scope, token: &Arc<RegistryToken>) -> u64 {
+impl Weighter<TokenScope, Arc<RegistryToken>> for TokenBytes {
+    fn weight(&self, scope: &TokenScope, token: &Arc<RegistryToken>) -> u64 {
         TOKEN_BYTES_MIN.max((scope.registry.len() + scope.repository.len() + token.bearer.len()) as u64)
     }
 }
 
 /// The scope of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Scope {
+struct TokenScope {
     registry: String,
     repository: String,
 }
@@ -103,14 +103,14 @@ struct TokenResponse {
     expires_in: Option<u64>,
 }
 
-impl Default for Tokens {
+impl Default for TokenCache {
     fn default() -> Self {
         let tokens = Cache::with_weighter((TOKEN_BYTES_MAX / TOKEN_BYTES_MIN) as usize, TOKEN_BYTES_MAX, TokenBytes);
         Self { servers: Cache::new(SERVERS_MAX), tokens, backoffs: Cache::new(SERVERS_MAX) }
     }
 }
 
-impl Tokens {
+impl TokenCache {
     /// Returns the pause after another 429 that names no time: twice the previous pause, up to `BACKOFF_MAX`.
     fn next_backoff(&self, registry: String) -> Duration {
         let pause = (self.backoffs.get(&registry).unwrap_or(RETRY_DELAY) * 2).min(BACKOFF_MAX);
@@ -128,19 +128,19 @@ impl Upstreams {
         else {
             return self.send_with_permit(request).await;
         };
-        let scope = Scope { registry: host_of(&request.url), repository: content.repository.to_owned() };
-        if content.kind == Kind::Manifest && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
-            request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFESTS));
+        let scope = TokenScope { registry: host_of(&request.url), repository: content.repository.to_owned() };
+        if content.kind == ResourceKind::Manifest && request.headers.get(ACCEPT).is_none_or(|accept| accept == "*/*") {
+            request.headers.insert(ACCEPT, HeaderValue::from_static(MANIFEST_MEDIA_TYPES));
         }
         let tokens = &self.0.tokens;
-        let known = tokens.servers.get(&scope.registry);
-        let token = match &known {
-            Some(server) => self.token(&scope, server, request.timeouts).await?,
+        let cached = tokens.servers.get(&scope.registry);
+        let token = match &cached {
+            Some(server) => self.token_for(&scope, server, request.timeouts).await?,
             None => None,
         };
         let response = self.send_to_registry(request.try_clone(), token.as_deref()).await?;
         let server = (response.status == StatusCode::UNAUTHORIZED).then(|| token_server(&response)).flatten();
-        let Some(server) = server.filter(|server| token.is_some() || Some(server) != known.as_deref()) else {
+        let Some(server) = server.filter(|server| token.is_some() || Some(server) != cached.as_deref()) else {
             return Ok(response);
         };
         if let Some(token) = token {
@@ -148,10 +148,10 @@ impl Upstreams {
         }
         let server = Arc::new(server);
         tokens.servers.insert(scope.registry.clone(), server.clone());
-        match self.token(&scope, &server, request.timeouts).await? {
+        match self.token_for(&scope, &server, request.timeouts).await? {
             Some(token) => {
                 // Drain the 401 response so that its connection can be reused.
-                drop(redirect::read(response).await);
+                drop(redirect::buffer_redirect_body(response).await);
                 self.send_to_registry(request, Some(&token)).await
             }
             None => Ok(response),
@@ -164,7 +164,7 @@ impl Upstreams {
         token: Option<&RegistryToken>,
     ) -> Result<UpstreamResponse, Fault> {
         let url = request.url.clone();
-        let is_counted = RegistryPath::parse(url.path()).is_some_and(|content| content.kind == Kind::Manifest);
+        let is_counted = RegistryPath::parse(url.path()).is_some_and(|content| content.kind == ResourceKind::Manifest);
         if let Some(fault) = self.0.records.fault(&limit_of(&url)).filter(|_| is_counted) {
             return Err(fault);
         }
@@ -209,9 +209,9 @@ impl Upstreams {
 
     /// Returns a token for a repository, or `None` if anonymous access is refused. Concurrent callers share one token
     /// request.
-    async fn token(
+    async fn token_for(
         &self,
-        scope: &Scope,
+        scope: &TokenScope,
         server: &TokenServer,
         timeout: Timeouts,
     ) -> Result<Option<Arc<RegistryToken>>, Fault> {
@@ -223,7 +223,7 @@ impl Upstreams {
             let request = Request { method: Method::GET, url, headers, body: None, timeouts: timeout };
             let response = self.fetch_boxed(request).await.map_err(Some)?;
             match response.status.as_u16() {
-                200 => read(response, now).await.map(Arc::new).map_err(Some),
+                200 => read_token_response(response, now).await.map(Arc::new).map_err(Some),
                 400..=404 => Err(None),
                 _ => Err(Some(Fault::status(response.url.host(), response.status, &response.headers))),
             }
@@ -243,26 +243,26 @@ impl Upstreams {
 }
 
 /// Returns the key by which all nodes identify the registry of a URL.
-pub fn registry(url: &Url) -> KeyHash {
+pub fn registry_key(url: &Url) -> KeyHash {
     KeyHash::of(host_of(url).as_bytes())
 }
 
 fn limit_of(url: &Url) -> RecordKey {
-    (RecordKind::Registry, host_of(url))
+    (FailureScope::Registry, host_of(url))
 }
 
-async fn read(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {
-    let (text, end) = response.body.read(RESPONSE_MAX).await;
+async fn read_token_response(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {
+    let (text, end) = response.body.read_up_to(RESPONSE_MAX).await;
     end?;
-    token(&text, now).ok_or_else(|| Fault::malformed(response.url.host(), "a token response without a token"))
+    parse_token(&text, now).ok_or_else(|| Fault::malformed(response.url.host(), "a token response without a token"))
 }
 
-fn token(text: &[u8], now: Timestamp) -> Option<RegistryToken> {
+fn parse_token(text: &[u8], now: Timestamp) -> Option<RegistryToken> {
     let given: TokenResponse = serde_json::from_slice(text).ok()?;
     let token = given.token.or(given.access_token).filter(|token| !token.is_empty())?;
     let mut bearer = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
     bearer.set_sensitive(true);
-    Some(RegistryToken { bearer, expires: now + given.expires_in.map_or(LIFETIME, Duration::from_secs) })
+    Some(RegistryToken { bearer, expires: now + given.expires_in.map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_secs) })
 }
 
 /// Extracts the token server from a registry's 401 response.
@@ -277,9 +277,9 @@ impl TokenServer {
         let (scheme, parameters) = challenge.trim_start().split_once(' ')?;
         let mut server = None;
         let (mut service, mut scope) = (None, None);
-        for (name, value) in self::parameters(parameters).filter(|_| scheme.eq_ignore_ascii_case("bearer")) {
+        for (name, value) in challenge_parameters(parameters).filter(|_| scheme.eq_ignore_ascii_case("bearer")) {
             match &*name.to_ascii_lowercase() {
-                "realm" => server = redirect::target(registry, value.as_bytes()),
+                "realm" => server = redirect::redirect_target(registry, value.as_bytes()),
                 "service" => service = Some(value.to_owned()),
                 "scope" => scope = Some(value.to_owned()).filter(|scope| !scope.starts_with("repository:")),
                 _ => {}
@@ -300,7 +300,7 @@ impl TokenServer {
 }
 
 /// Parses comma-separated `name="value"` or `name=value` parameters. Quoted values can contain commas.
-fn parameters(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
+fn challenge_parameters(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
     std::iter::from_fn(move || {
         let (name, rest) = text.split_once('=')?;
         let (value, rest) = match rest.trim_start().strip_prefix('"') {
@@ -355,10 +355,10 @@ mod tests {
 
     #[test]
     fn large_tokens_stay_within_the_memory_limit() {
-        let tokens = Tokens::default().tokens;
+        let tokens = TokenCache::default().tokens;
         let bearer = HeaderValue::try_from("x".repeat(200 * 1024)).unwrap();
         for number in 0..1000 {
-            let scope = Scope { registry: "example.org".into(), repository: number.to_string() };
+            let scope = TokenScope { registry: "example.org".into(), repository: number.to_string() };
             tokens.insert(scope, Arc::new(RegistryToken { bearer: bearer.clone(), expires: Timestamp(0) }));
         }
         assert!((tokens.len() * bearer.len()) as u64 <= TOKEN_BYTES_MAX, "{} tokens", tokens.len());
@@ -366,7 +366,7 @@ mod tests {
 
     #[test]
     fn repeated_429_doubles_the_pause_up_to_a_minute() {
-        let tokens = Tokens::default();
+        let tokens = TokenCache::default();
         let pauses = [(); 7].map(|()| tokens.next_backoff("a.example.org".into()).as_secs());
         assert_eq!(pauses, [2, 4, 8, 16, 32, 60, 60]);
         assert_eq!(tokens.next_backoff("b.example.org".into()).as_secs(), 2);
@@ -376,7 +376,7 @@ mod tests {
     fn token_is_read_from_token_or_access_token() {
         let now = Timestamp(1000);
         let read = |text: &str| {
-            let token = token(text.as_bytes(), now)?;
+            let token = parse_token(text.as_bytes(), now)?;
             Some((token.bearer.to_str().unwrap().to_owned(), token.expires.since(now).as_secs()))
         };
         assert_eq!(read(r#"{"token": "a", "expires_in": 300}"#), Some(("Bearer a".into(), 300)));

@@ -36,7 +36,7 @@ type SystemResolver = Arc<dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync>
 #[derive(Clone)]
 pub(super) struct HostResolver {
     system: SystemResolver,
-    known: Arc<Cache<Arc<str>, ResolvedHost>>,
+    cache: Arc<Cache<Arc<str>, ResolvedHost>>,
     lookups: Arc<Semaphore>,
     clock: Clock,
 }
@@ -54,8 +54,8 @@ impl HostResolver {
     }
 
     pub(super) fn with_system(system: SystemResolver, clock: Clock) -> Self {
-        let known = Arc::new(Cache::new(NAMES_MAX));
-        Self { system, known, lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)), clock }
+        let cached = Arc::new(Cache::new(NAMES_MAX));
+        Self { system, cache: cached, lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)), clock }
     }
 
     /// Returns the addresses of a host, in the system resolver's order.
@@ -68,29 +68,29 @@ impl HostResolver {
             HostForm::Invalid => return Err(not_found(host, "not a valid address")),
             HostForm::Name => {}
         }
-        let Some(known) = self.known.get(host) else { return self.look_up(host).await };
-        if self.is_current(&known) {
-            return Ok(known.addresses);
+        let Some(cached) = self.cache.get(host) else { return self.look_up(host).await };
+        if self.is_current(&cached) {
+            return Ok(cached.addresses);
         }
         match tokio::time::timeout(TIMEOUT_WITH_FALLBACK, self.look_up(host)).await {
             Ok(Ok(addresses)) => Ok(addresses),
-            _ => Ok(known.addresses),
+            _ => Ok(cached.addresses),
         }
     }
 
     /// Returns the cached addresses of a host, however old they are.
-    pub(super) fn known(&self, host: &str) -> Vec<IpAddr> {
-        self.known.get(host).map(|known| known.addresses).unwrap_or_default()
+    pub(super) fn cached_addresses(&self, host: &str) -> Vec<IpAddr> {
+        self.cache.get(host).map(|cached| cached.addresses).unwrap_or_default()
     }
 
     async fn look_up(&self, host: &str) -> Result<Vec<IpAddr>, Fault> {
         let permit = self.lookups.clone().acquire_owned().await;
         // Another lookup may have resolved this name while this one was waiting for a permit.
-        if let Some(known) = self.known.get(host).filter(|known| self.is_current(known)) {
-            return Ok(known.addresses);
+        if let Some(cached) = self.cache.get(host).filter(|cached| self.is_current(cached)) {
+            return Ok(cached.addresses);
         }
         let (name, resolver) = (host.to_owned(), self.clone());
-        let found = tasks::blocking("resolve", move || {
+        let found = tasks::run_blocking("resolve", move || {
             let found = resolver.query_system(&name);
             // Hold the permit until the thread is free, even if the caller has given up, and until the result is
             // cached, so that the next waiter finds it.
@@ -107,12 +107,12 @@ impl HostResolver {
             return Err(not_found(host, "the host name has no address"));
         }
         addresses.truncate(ADDRESSES_MAX);
-        self.known.insert(host.into(), ResolvedHost { addresses: addresses.clone(), at: self.clock.now() });
+        self.cache.insert(host.into(), ResolvedHost { addresses: addresses.clone(), at: self.clock.now() });
         Ok(addresses)
     }
 
-    fn is_current(&self, known: &ResolvedHost) -> bool {
-        self.clock.now().since(known.at) < CACHE_TTL
+    fn is_current(&self, cached: &ResolvedHost) -> bool {
+        self.clock.now().since(cached.at) < CACHE_TTL
     }
 }
 

@@ -14,30 +14,30 @@ use tokio_rustls::client::TlsStream;
 
 /// The first bytes of each response are read in at most this size, so that they reach the client quickly. Later reads
 /// fill the caller's whole buffer.
-const FIRST: usize = 16 * 1024;
+const FIRST_READ_BYTES: usize = 16 * 1024;
 
 /// A shared counter of the bytes received on a stream. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(super) struct ReadBytes {
+pub(super) struct ReceivedBytesCounter {
     all: Arc<AtomicU64>,
     /// The byte count up to which the current response is read in small pieces.
     first_until: Arc<AtomicU64>,
 }
 
-impl ReadBytes {
-    pub(super) fn bytes(&self) -> u64 {
+impl ReceivedBytesCounter {
+    pub(super) fn total(&self) -> u64 {
         self.all.load(Ordering::Relaxed)
     }
 
     /// Marks the start of a new response.
     pub(super) fn begin_response(&self) {
-        self.first_until.store(self.bytes() + FIRST as u64, Ordering::Relaxed);
+        self.first_until.store(self.total() + FIRST_READ_BYTES as u64, Ordering::Relaxed);
     }
 
     /// Returns how many more bytes of the current response are read in small pieces.
-    fn first(&self) -> usize {
-        let first = self.first_until.load(Ordering::Relaxed).saturating_sub(self.bytes());
-        usize::try_from(first).unwrap_or(FIRST)
+    fn first_read_limit(&self) -> usize {
+        let first = self.first_until.load(Ordering::Relaxed).saturating_sub(self.total());
+        usize::try_from(first).unwrap_or(FIRST_READ_BYTES)
     }
 }
 
@@ -45,7 +45,7 @@ impl ReadBytes {
 #[derive(Debug)]
 pub struct Stream {
     transport: Box<dyn Transport>,
-    received: ReadBytes,
+    received: ReceivedBytesCounter,
     /// Counts this stream as a connection to the parent proxy while it is open. See `crowded`.
     _place: Option<Arc<()>>,
 }
@@ -56,7 +56,7 @@ impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Transport for T {}
 
 impl Stream {
     pub(super) fn plain(stream: TcpStream) -> Self {
-        Self { transport: Box::new(stream), received: ReadBytes::default(), _place: None }
+        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _place: None }
     }
 
     pub(super) fn to_parent(stream: TcpStream, place: Arc<()>) -> Self {
@@ -64,10 +64,10 @@ impl Stream {
     }
 
     pub(super) fn tls(stream: TlsStream<Self>) -> Self {
-        Self { transport: Box::new(stream), received: ReadBytes::default(), _place: None }
+        Self { transport: Box::new(stream), received: ReceivedBytesCounter::default(), _place: None }
     }
 
-    pub(super) fn received(&self) -> ReadBytes {
+    pub(super) fn received(&self) -> ReceivedBytesCounter {
         self.received.clone()
     }
 }
@@ -75,9 +75,9 @@ impl Stream {
 impl AsyncRead for Stream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
-        match self.received.first() {
-            first @ 1..=FIRST if first < buf.remaining() => {
-                let mut space = [0; FIRST];
+        match self.received.first_read_limit() {
+            first @ 1..=FIRST_READ_BYTES if first < buf.remaining() => {
+                let mut space = [0; FIRST_READ_BYTES];
                 let mut piece = ReadBuf::new(&mut space[..first]);
                 ready!(Pin::new(&mut self.transport).poll_read(cx, &mut piece))?;
                 buf.put_slice(piece.filled());

@@ -9,16 +9,16 @@ use rustls::{CertificateError, ClientConfig, Error, InvalidMessage};
 use tokio::sync::Mutex;
 use tokio_rustls::TlsConnector;
 
-use super::certificates::Certificates;
+use super::certificates::CertificateVerifier;
 use super::stream::Stream;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
 
 /// The TLS client configuration, loaded on first use.
 #[derive(Debug, Default)]
-pub(super) struct Tls(Mutex<Option<Arc<ClientConfig>>>);
+pub(super) struct TlsClient(Mutex<Option<Arc<ClientConfig>>>);
 
-impl Tls {
+impl TlsClient {
     /// Trusts only these certificates instead of the platform's trust store.
     #[cfg(test)]
     pub(super) fn trusting(certificates: Vec<CertificateDer<'static>>) -> Self {
@@ -28,21 +28,21 @@ impl Tls {
     /// Performs the TLS handshake and verifies the server's certificate for `host`.
     ///
     /// # Errors
-    /// Fails with `Tls`, which contains the reason.
+    /// Fails with `TlsClient`, which contains the reason.
     pub(super) async fn handshake(&self, host: &str, stream: Stream) -> Result<Stream, Fault> {
         let name = ServerName::try_from(host.to_owned())
-            .map_err(|_| fault(host, "the host name is not valid for a TLS certificate"))?;
-        let config = self.config().await.map_err(|detail| fault(host, &detail))?;
+            .map_err(|_| tls_fault(host, "the host name is not valid for a TLS certificate"))?;
+        let config = self.config().await.map_err(|detail| tls_fault(host, &detail))?;
         let error = match TlsConnector::from(config).connect(name, stream).await {
             Ok(stream) => return Ok(Stream::tls(stream)),
             Err(error) => error,
         };
-        let reason = reason(&error);
+        let reason = tls_error(&error);
         if matches!(reason, Some(Error::InvalidCertificate(_))) {
             // Reload the trust store next time, in case the administrator has added this certificate or its CA.
             *self.0.lock().await = None;
         }
-        Err(fault(host, &explain(&error, reason)))
+        Err(tls_fault(host, &explain_tls_error(&error, reason)))
     }
 
     /// Loads the trust store on first use. A failure is not cached, so fixing it requires no restart.
@@ -50,23 +50,23 @@ impl Tls {
     /// # Errors
     /// If no certificates can be loaded, returns a message with the cause and the remedy.
     pub(super) async fn config(&self) -> Result<Arc<ClientConfig>, String> {
-        let mut known = self.0.lock().await;
-        if let Some(config) = &*known {
+        let mut cached = self.0.lock().await;
+        if let Some(config) = &*cached {
             return Ok(config.clone());
         }
-        let loaded = tasks::blocking("ca-roots", load).await;
+        let loaded = tasks::run_blocking("ca-roots", load_system_config).await;
         let config = loaded.unwrap_or_else(|_| Err("loading the CA certificates was interrupted".into()))?;
-        Ok(known.insert(config).clone())
+        Ok(cached.insert(config).clone())
     }
 }
 
 /// Returns the underlying rustls error, if there is one.
-fn reason(error: &io::Error) -> Option<&Error> {
+fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
 /// Describes a TLS error and, if one is known, its remedy.
-fn explain(error: &io::Error, reason: Option<&Error>) -> String {
+fn explain_tls_error(error: &io::Error, reason: Option<&Error>) -> String {
     use CertificateError::*;
     let advice = match reason {
         Some(Error::InvalidCertificate(Expired | ExpiredContext { .. })) => {
@@ -103,7 +103,7 @@ fn explain(error: &io::Error, reason: Option<&Error>) -> String {
     }
 }
 
-fn load() -> Result<Arc<ClientConfig>, String> {
+fn load_system_config() -> Result<Arc<ClientConfig>, String> {
     let found = rustls_native_certs::load_native_certs();
     client_config(found.certs).map_err(|e| e.to_string())?.ok_or_else(|| {
         let why = found.errors.first().map(|e| format!(" ({e})")).unwrap_or_default();
@@ -116,7 +116,7 @@ fn load() -> Result<Arc<ClientConfig>, String> {
 /// Builds the client configuration. Returns `None` if none of the certificates is usable.
 fn client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<ClientConfig>>, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let Some(certificates) = Certificates::trusting(trusted, provider.clone()) else { return Ok(None) };
+    let Some(certificates) = CertificateVerifier::trusting(trusted, provider.clone()) else { return Ok(None) };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -126,6 +126,6 @@ fn client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<Cli
     Ok(Some(Arc::new(config)))
 }
 
-fn fault(host: &str, detail: &str) -> Fault {
+fn tls_fault(host: &str, detail: &str) -> Fault {
     Fault::new(Cause::Tls { host: host.into(), detail: detail.into() })
 }

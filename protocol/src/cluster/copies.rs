@@ -5,13 +5,13 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Cluster;
-use crate::health::Outcome;
+use crate::health::RequestOutcome;
 use crate::identity::{Key, NodeId};
 use crate::leases::LeaseContext;
 use crate::message::Message;
 use crate::output::{Output, PeerFault};
 use crate::rendezvous::coordinator;
-use crate::replication::{CopyTarget, choose};
+use crate::replication::{CopyTarget, choose_copy_route};
 use crate::time::Instant;
 
 /// Maximum number of copies that this node downloads at once.
@@ -21,7 +21,7 @@ const OFFERS_MAX: usize = 64;
 /// Timeout for a peer to complete an offered copy.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of attempts to hand over one object.
-const TRIES: u8 = 3;
+const OFFER_ATTEMPTS_MAX: u8 = 3;
 
 /// An outstanding request for a peer to take over one of this node's objects.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ impl Cluster {
         self.replication = replication;
         for (to, key, from) in copies {
             if to == own {
-                self.take_copy(own, key, from);
+                self.start_copy(own, key, from);
             } else {
                 self.send(to, Message::Copy(key, from));
             }
@@ -54,17 +54,17 @@ impl Cluster {
             node: self.own,
             load: self.head.load,
             free_space: self.head.free_space,
-            holds: self.inventory.holds(key.short()),
-            takes: !self.draining(),
+            holds: self.inventory.holds(key.short_hash()),
+            takes: !self.is_draining(),
         };
-        let others = self.peers.greeted().filter(|peer| self.is_live(*peer)).filter_map(|node| {
-            let head = self.heads.of(node)?;
+        let others = self.peers.greeted_peers().filter(|peer| self.is_live(*peer)).filter_map(|node| {
+            let head = self.heads.get(node)?;
             Some(CopyTarget {
                 node,
                 load: head.load,
                 free_space: head.free_space,
                 // A draining node's copy does not count, because it is about to disappear.
-                holds: !head.draining && self.replicas.holds(node, key.short()),
+                holds: !head.draining && self.replicas.holds(node, key.short_hash()),
                 takes: !head.draining && !self.health.rank(self.now, node, head.load, key).0,
             })
         });
@@ -73,15 +73,15 @@ impl Cluster {
 
     /// Handles a request from a coordinator or a draining node to copy `key` from `source`.
     pub(super) fn handle_copy_request(&mut self, requester: NodeId, key: Key, source: NodeId) {
-        if self.inventory.holds(key.short()) {
+        if self.inventory.holds(key.short_hash()) {
             self.report_taken(key);
             self.send(requester, Message::Copied(key, true));
-        } else if self.draining() || source == self.own || !self.take_copy(requester, key, source) {
+        } else if self.is_draining() || source == self.own || !self.start_copy(requester, key, source) {
             self.send(requester, Message::Copied(key, false));
         }
     }
 
-    fn take_copy(&mut self, requester: NodeId, key: Key, from: NodeId) -> bool {
+    fn start_copy(&mut self, requester: NodeId, key: Key, from: NodeId) -> bool {
         let free_space = self.copying.len() < COPYING_MAX && !self.copying.contains_key(&key);
         if free_space {
             self.copying.insert(key, requester);
@@ -91,13 +91,15 @@ impl Cluster {
     }
 
     /// Reports whether this node succeeded in making a requested copy.
-    pub(super) fn copied(&mut self, key: Key, done: bool) {
+    pub(super) fn handle_copy_finished(&mut self, key: Key, done: bool) {
         let requester = self.copying.remove(&key);
         if done && requester.is_some() {
             self.report_taken(key);
         }
         match requester {
-            Some(requester) if requester == self.own => self.replication.copied(self.now, self.own, key, done),
+            Some(requester) if requester == self.own => {
+                self.replication.handle_copy_finished(self.now, self.own, key, done)
+            }
             Some(requester) => self.send(requester, Message::Copied(key, done)),
             None => {}
         }
@@ -110,7 +112,7 @@ impl Cluster {
 
     /// Handles a peer's report of whether it made a requested copy.
     pub(super) fn copied_by(&mut self, from: NodeId, key: Key, done: bool) {
-        self.replication.copied(self.now, from, key, done);
+        self.replication.handle_copy_finished(self.now, from, key, done);
         let Some(offer) = self.offers.get(&key).copied().filter(|offer| offer.to == from) else {
             return;
         };
@@ -122,7 +124,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn drain(&mut self, draining: bool) {
+    pub(super) fn set_draining(&mut self, draining: bool) {
         if self.head.draining != draining {
             self.head.draining = draining;
             self.refresh_coordinator(self.own);
@@ -140,7 +142,7 @@ impl Cluster {
             self.out.push(Output::HandedOver { key, to: None });
             return;
         }
-        self.offer_to_next(key, TRIES, None);
+        self.offer_to_next(key, OFFER_ATTEMPTS_MAX, None);
     }
 
     fn offer_to_next(&mut self, key: Key, tries: u8, refused: Option<NodeId>) {
@@ -150,7 +152,7 @@ impl Cluster {
             place.holds = place.node == self.own;
             place.takes &= place.node != self.own;
         });
-        match choose(&places, 2).filter(|_| tries > 0) {
+        match choose_copy_route(&places, 2).filter(|_| tries > 0) {
             Some((to, from)) => {
                 self.offers.insert(key, Offer { to, until: self.now + OFFER_TIMEOUT, tries: tries - 1 });
                 self.send(to, Message::Copy(key, from));
@@ -175,9 +177,9 @@ impl Cluster {
     }
 
     /// Records the outcome of an object request to a peer.
-    pub(super) fn record_outcome(&mut self, peer: NodeId, outcome: Outcome) {
+    pub(super) fn record_outcome(&mut self, peer: NodeId, outcome: RequestOutcome) {
         self.health.request_finished(self.now, peer, outcome);
-        if outcome == Outcome::Wrong {
+        if outcome == RequestOutcome::Wrong {
             self.out.misbehaved(peer, PeerFault::WrongBytes);
         }
     }

@@ -30,7 +30,8 @@ impl Cluster {
             };
             let length = rest.len() - after.len();
             rest = after;
-            let (affordable, complain) = self.peers.charge(self.now, from, cost(message.as_ref(), length));
+            let (affordable, complain) =
+                self.peers.charge_budget(self.now, from, message_cost(message.as_ref(), length));
             if complain {
                 self.report_violation(from, PeerFault::Flood);
             }
@@ -58,19 +59,19 @@ impl Cluster {
 
             Message::Heads(heads) => heads.iter().for_each(|head| self.handle_head(from, *head)),
             Message::Pull(epoch, after) => self.out.send(from, Message::Delta(self.inventory.delta(epoch, after))),
-            Message::PageAsk(shape, index) => {
+            Message::PageRequest(shape, index) => {
                 if let Some(page) = self.inventory.page(shape, index) {
                     self.out.send(from, Message::Page(page));
                 }
             }
-            Message::AuditAsk(page_bits) => {
+            Message::AuditRequest(page_bits) => {
                 if let Some(audit) = self.inventory.audit(page_bits) {
                     self.out.send(from, Message::Audit(audit));
                 }
             }
             Message::Delta(_) | Message::Page(_) | Message::Audit(_) => self.handle_inventory_response(from, message),
 
-            Message::Claim(key, broken) => {
+            Message::LeaseRequest(key, broken) => {
                 let holder = self.holder_for(from, key);
                 let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
                 self.leases.handle_request(&context, from, key, broken, holder, &mut self.out);
@@ -78,20 +79,20 @@ impl Cluster {
             Message::Verdict(key, verdict) => self.leases.handle_verdict(&context, from, key, verdict, &mut self.out),
             Message::Renew(keys) => self.leases.handle_renewal(now, from, &keys),
             Message::Ended(key, stored) => self.leases.record_ended(now, from, key, stored),
-            Message::Confirm(key, age) => self.revalidations.handle_query(now, from, key, age, &mut self.out),
+            Message::FreshnessQuery(key, age) => self.revalidations.handle_query(now, from, key, age, &mut self.out),
             Message::Freshness(key, freshness) => {
                 self.revalidations.handle_response(now, from, key, freshness, &mut self.out);
             }
-            Message::Confirmed(key, version, ago) => {
+            Message::Revalidated(key, version, ago) => {
                 self.revalidations.handle_report(&context, from, key, version, ago, &mut self.out);
             }
 
-            Message::Forget(forget) => self.purges.handle_order(now, from, forget, &mut self.out),
-            Message::Forgot(id, objects) => self.purges.handle_response(from, id, objects, &mut self.out),
+            Message::Purge(forget) => self.purges.handle_order(now, from, forget, &mut self.out),
+            Message::Purged(id, objects) => self.purges.handle_response(from, id, objects, &mut self.out),
             Message::UsesUplink(is_used) => self.uplink.handle_report(from, is_used),
-            Message::LeaveAlone(upstream, seconds) => self.backoffs.handle_report(now, upstream, seconds),
+            Message::BackOff(upstream, seconds) => self.backoffs.handle_report(now, upstream, seconds),
 
-            Message::Demands(demands) => self.replication.reported(now, &demands),
+            Message::Demands(demands) => self.replication.handle_demands(now, &demands),
             Message::Copy(key, source) => self.handle_copy_request(from, key, source),
             Message::Copied(key, done) => self.copied_by(from, key, done),
             Message::Tops(tops) => {
@@ -102,15 +103,15 @@ impl Cluster {
 }
 
 /// Returns the cost of handling a message, where a small message costs one unit.
-fn cost(message: Option<&Message>, bytes: usize) -> u32 {
+fn message_cost(message: Option<&Message>, bytes: usize) -> u32 {
     let work = match message {
-        Some(Message::PageAsk(..)) => 64,
+        Some(Message::PageRequest(..)) => 64,
         Some(Message::Pull(..)) => 8,
-        Some(Message::AuditAsk(..)) => 4,
+        Some(Message::AuditRequest(..)) => 4,
         // A purge by prefix scans the whole cache, while a purge by key touches one object. The budget covers all the
         // purges that a peer sends when it connects.
-        Some(Message::Forget(Purge { target: PurgeTarget::Below(_), .. })) => 1000,
-        Some(Message::Forget(_)) => 8,
+        Some(Message::Purge(Purge { target: PurgeTarget::Below(_), .. })) => 1000,
+        Some(Message::Purge(_)) => 8,
         _ => 1,
     };
     work + (bytes / BYTES_PER_COST) as u32

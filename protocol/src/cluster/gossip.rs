@@ -13,11 +13,11 @@ use crate::wire::{BoundedBytes, BoundedVec, ExtendedVec};
 const HEAD_INTERVAL: Duration = Duration::from_millis(200);
 /// Gossip can lose a `Head`, so a new one is also sent directly to each peer, twice, at this interval in seconds.
 const DIRECT_INTERVAL: usize = 30;
-const NEW: Duration = Duration::from_secs(2 * DIRECT_INTERVAL as u64);
+const NEW_MEMBER_PERIOD: Duration = Duration::from_secs(2 * DIRECT_INTERVAL as u64);
 /// The interval in seconds at which an older `Head` is repeated, in case the direct messages were lost too.
 const REPEAT_INTERVAL: usize = 600;
 /// The interval in seconds at which each peer receives this node's most requested packages.
-const TOPS_INTERVAL: usize = 60;
+const TOP_REQUESTS_INTERVAL: usize = 60;
 /// The smallest change in load or free space that triggers a new `Head`.
 const LOAD_STEP: u8 = 16;
 /// A change in the cache size triggers a new `Head` if it exceeds the previous size divided by this.
@@ -26,7 +26,7 @@ const BYTES_STEP: u64 = 64;
 impl Cluster {
     /// Records that `key` was added to or removed from the cache.
     pub(super) fn set_cached(&mut self, key: Key, added: bool) {
-        if self.inventory.change(key.short(), added) {
+        if self.inventory.record_change(key.short_hash(), added) {
             self.schedule_head();
         }
     }
@@ -61,15 +61,15 @@ impl Cluster {
             }
         }
         if self.heads.deadline().is_some_and(|at| at <= now) {
-            let connected: Vec<NodeId> = self.peers.greeted().collect();
-            self.heads.round(now, &connected, &mut self.random, &mut self.out);
+            let connected: Vec<NodeId> = self.peers.greeted_peers().collect();
+            self.heads.gossip_round(now, &connected, &mut self.random, &mut self.out);
         }
     }
 
     /// Sends an updated `Head` to every peer immediately, for changes that cannot wait for gossip.
     pub(super) fn announce_head(&mut self) {
         self.renew_head();
-        for peer in self.peers.greeted().collect::<Vec<_>>() {
+        for peer in self.peers.greeted_peers().collect::<Vec<_>>() {
             self.send_own_head(peer);
         }
     }
@@ -81,12 +81,12 @@ impl Cluster {
         self.head.beat = self.head.beat.saturating_add(1);
         self.head.sequence = self.inventory.sequence();
         self.head.count = self.inventory.count();
-        self.heads.record(self.now, self.head, self.membership.live().len());
+        self.heads.record(self.now, self.head, self.membership.live_members().len());
     }
 
     /// Sends this node's `Head` directly and reliably to `peer`, which is faster than gossip.
     pub(super) fn send_own_head(&mut self, peer: NodeId) {
-        self.out.send_on_stream(peer, Message::Heads(ExtendedVec::of([self.head])));
+        self.out.send_on_stream(peer, Message::Heads(ExtendedVec::truncated([self.head])));
     }
 
     /// Handles a `Head` received from a peer. It can describe any node.
@@ -101,12 +101,12 @@ impl Cluster {
         }
         // To bound memory use, ignore second-hand reports about non-members, and epochs beyond a member's known
         // incarnation.
-        let life = self.membership.live().get(&head.node).map(|contact| contact.incarnation);
+        let life = self.membership.live_members().get(&head.node).map(|contact| contact.incarnation);
         let sensible = life.map_or(head.node == from, |life| head.epoch <= life);
-        if !sensible || !self.heads.record(now, head, self.membership.live().len()) {
+        if !sensible || !self.heads.record(now, head, self.membership.live_members().len()) {
             return;
         }
-        self.replicas.announced(now, head.node, (head.epoch, head.sequence, head.count), &mut self.random);
+        self.replicas.handle_announcement(now, head.node, (head.epoch, head.sequence, head.count), &mut self.random);
         self.schedule_inventory_requests();
         let coordinator = self.coordinators.binary_search(&head.node).is_ok();
         if coordinator == head.draining {
@@ -118,12 +118,12 @@ impl Cluster {
     /// run or is forged, the node publishes a still newer one.
     fn handle_own_head(&mut self, head: Head) {
         if head.epoch > self.head.epoch {
-            if head.epoch > self.membership.own().incarnation {
+            if head.epoch > self.membership.own_contact().incarnation {
                 return;
             }
             // This does not happen in a healthy site, where no `Head` has a later epoch than the node's current one.
-            self.inventory.start_new_epoch(self.membership.own().incarnation);
-            self.head.epoch = self.membership.own().incarnation;
+            self.inventory.start_new_epoch(self.membership.own_contact().incarnation);
+            self.head.epoch = self.membership.own_contact().incarnation;
         } else if head.epoch < self.head.epoch || head.beat <= self.head.beat {
             return;
         }
@@ -135,9 +135,9 @@ impl Cluster {
     pub(super) fn handle_inventory_response(&mut self, from: NodeId, message: Message) {
         let now = self.now;
         match message {
-            Message::Delta(delta) => self.replicas.delta(now, from, delta, &mut self.suspicions),
-            Message::Page(page) => self.replicas.page(now, from, &page, &mut self.suspicions),
-            Message::Audit(audit) => self.replicas.audit(now, from, &audit, &mut self.random),
+            Message::Delta(delta) => self.replicas.handle_delta(now, from, delta, &mut self.suspicions),
+            Message::Page(page) => self.replicas.handle_page(now, from, &page, &mut self.suspicions),
+            Message::Audit(audit) => self.replicas.handle_audit(now, from, &audit, &mut self.random),
             _ => {}
         }
         while let Some(output) = self.suspicions.pop() {
@@ -156,7 +156,7 @@ impl Cluster {
     /// Sends the inventory requests that are due.
     pub(super) fn request_inventories(&mut self) {
         let now = self.now;
-        let (peers, members) = (&self.peers, self.membership.live());
+        let (peers, members) = (&self.peers, self.membership.live_members());
         let connected = |peer| peers.is_greeted(peer) && members.contains_key(&peer);
         self.replicas.send_requests(now, connected, &mut self.out);
         self.requested_at = now;
@@ -167,27 +167,27 @@ impl Cluster {
     /// Sends this node's `Head` and its most requested packages to a rotating subset of the peers, in case gossip lost
     /// an update.
     pub(super) fn repeat_to_next_peers(&mut self) {
-        let greeted: Vec<NodeId> = self.peers.greeted().collect();
-        let new = self.now.since(self.head_sent_at) <= NEW;
+        let greeted: Vec<NodeId> = self.peers.greeted_peers().collect();
+        let new = self.now.since(self.head_sent_at) <= NEW_MEMBER_PERIOD;
         for peer in peers_for_tick(&greeted, self.ticks, if new { DIRECT_INTERVAL } else { REPEAT_INTERVAL }) {
-            self.send(peer, Message::Heads(ExtendedVec::of([self.head])));
+            self.send(peer, Message::Heads(ExtendedVec::truncated([self.head])));
         }
-        let tops = self.own_tops();
+        let tops = self.own_top_requests();
         if tops.objects.is_empty() && tops.names.is_empty() {
             return;
         }
-        for peer in peers_for_tick(&greeted, self.ticks, TOPS_INTERVAL) {
+        for peer in peers_for_tick(&greeted, self.ticks, TOP_REQUESTS_INTERVAL) {
             self.send(peer, Message::Tops(tops.clone()));
         }
     }
 
-    fn own_tops(&self) -> TopRequests {
-        let objects = self.replication.local().tops(self.now, TOPS_MAX);
-        let names = self.names.tops(self.now, TOPS_MAX);
+    fn own_top_requests(&self) -> TopRequests {
+        let objects = self.replication.local_popularity().most_requested(self.now, TOPS_MAX);
+        let names = self.names.most_requested(self.now, TOPS_MAX);
         TopRequests {
-            objects: BoundedVec::of(objects.into_iter().map(|(key, amount)| Demand { key, amount })),
-            names: BoundedVec::of(
-                names.into_iter().map(|(name, amount)| NameDemand { name: BoundedBytes::of(&name), amount }),
+            objects: BoundedVec::truncated(objects.into_iter().map(|(key, amount)| Demand { key, amount })),
+            names: BoundedVec::truncated(
+                names.into_iter().map(|(name, amount)| NameDemand { name: BoundedBytes::truncated(&name), amount }),
             ),
         }
     }

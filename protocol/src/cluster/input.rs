@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::net::SocketAddr;
 use core::time::Duration;
 
-use crate::health::Outcome;
+use crate::health::RequestOutcome;
 use crate::identity::{Key, NodeId, Version};
 use crate::message::{PurgeCause, PurgeTarget};
 
@@ -97,13 +97,13 @@ pub enum Input {
     RequestedName {
         /// The package name. Only the first 64 bytes are used.
         name: String,
-        /// The number of requests, in units of [`crate::REQUEST`].
+        /// The number of requests, in units of [`crate::REQUEST_WEIGHT`].
         amount: u32,
     },
 
-    /// Requests a download lease, because no source in [`super::Cluster::plan`] has the key or the last source failed.
-    /// The response is [`crate::Output::Granted`] or [`crate::Output::Follow`]. It comes within 400 ms, or within 1.4 s
-    /// if the node has just started and is still connecting to known peers.
+    /// Requests a download lease, because no source in [`super::Cluster::plan_fetch`] has the key or the last source
+    /// failed. The response is [`crate::Output::Granted`] or [`crate::Output::Follow`]. It comes within 400 ms, or
+    /// within 1.4 s if the node has just started and is still connecting to known peers.
     ///
     /// To download a new version of a cached object, use a separate key, such as a hash of the URL and the validator.
     RequestLease {
@@ -167,7 +167,7 @@ pub enum Input {
         /// The peer that received the request.
         peer: NodeId,
         /// The result of the request.
-        outcome: Outcome,
+        outcome: RequestOutcome,
     },
     /// Response to [`crate::Output::Copy`]: the copy has ended.
     Copied {

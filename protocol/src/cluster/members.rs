@@ -8,16 +8,16 @@ use super::peers::ConnectionDecision;
 use super::profile::Profile;
 use super::{BATCH_DELAY, Cluster, ConnectionId, RECHECK_INTERVAL};
 use crate::identity::{Incarnation, NodeId};
-use crate::membership::{Contact, Event, MemberView};
-use crate::message::{ADDRESSES_MAX, Hello, MEMBERS_SENT, Member, Message, State};
+use crate::membership::{Contact, MemberView, MembershipEvent};
+use crate::message::{ADDRESSES_MAX, Hello, MEMBERS_SENT, Member, MemberState, Message};
 use crate::output::{Output, PeerFault};
-use crate::popularity::{Counter, REQUEST};
+use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
 use crate::wire::{Appended, BoundedBytes, BoundedVec, ExtendedVec};
 
 /// The interval at which this node compares member lists with a random peer, in seconds.
 const COMPARE_INTERVAL: u64 = 10;
 /// The burst limit for sending member lists, in bytes. A limit is needed because at a cold start all lists differ.
-pub(super) const LISTS_MAX: usize = 256 << 10;
+pub(super) const MEMBER_LIST_BURST_BYTES: usize = 256 << 10;
 const LISTS_PER_SECOND: usize = 64 << 10;
 /// The approximate encoded size of one member in a list, in bytes.
 const MEMBER_BYTES: usize = 80;
@@ -27,10 +27,10 @@ const INVENTORY_RETENTION: Duration = Duration::from_secs(600);
 const REDIAL_DELAY: Duration = Duration::from_secs(5);
 /// If peers report higher incarnations of this node about three times within a minute, the node concludes that its
 /// private key was copied.
-const USURPED_MAX: u32 = 3 * REQUEST;
+const USURPED_MAX: u32 = 3 * REQUEST_WEIGHT;
 
 impl Cluster {
-    pub(super) fn connected(
+    pub(super) fn peer_connected(
         &mut self,
         peer: NodeId,
         connection: ConnectionId,
@@ -66,7 +66,7 @@ impl Cluster {
         self.dial_soon();
         let peer = self.dialling.failed(self.now, address, &mut self.random);
         if let Some(peer) = peer.filter(|peer| !self.peers.is_connected(*peer)) {
-            self.health.unreachable(self.now, peer);
+            self.health.mark_unreachable(self.now, peer);
         }
     }
 
@@ -74,7 +74,7 @@ impl Cluster {
     pub(super) fn peer_disconnected(&mut self, peer: NodeId) {
         let now = self.now;
         self.dial_soon();
-        self.health.unreachable(now, peer);
+        self.health.mark_unreachable(now, peer);
         self.dialling.disconnected(now, peer, &mut self.random);
         self.membership.peer_disconnected(peer);
         self.replicas.disconnected(peer);
@@ -85,7 +85,7 @@ impl Cluster {
         self.refresh_coordinator(peer);
         if !self.is_live(peer) && !self.departed.contains_key(&peer) {
             // The peer never became a member, so keep no state for it.
-            self.forget(peer);
+            self.remove_node(peer);
         }
     }
 
@@ -111,10 +111,10 @@ impl Cluster {
         let hello = Hello {
             version: *self.config.versions.end(),
             oldest: *self.config.versions.start(),
-            incarnation: self.membership.own().incarnation,
-            addresses: BoundedVec::of(self.config.addresses.iter().copied()),
+            incarnation: self.membership.own_contact().incarnation,
+            addresses: BoundedVec::truncated(self.config.addresses.iter().copied()),
             yours: self.membership.incarnation_of(peer).unwrap_or_default(),
-            members: self.membership.sum(),
+            members: self.membership.checksum(),
             name: Appended(self.own_profile().wire_name()),
             client_port: Appended(self.config.client_port),
         };
@@ -130,18 +130,18 @@ impl Cluster {
             self.dialling.postpone(from, until);
             return;
         }
-        self.profiles.insert(from, Profile::received(&hello.name.0, hello.client_port.0));
-        if hello.yours > self.membership.own().incarnation {
+        self.profiles.insert(from, Profile::from_wire(&hello.name.0, hello.client_port.0));
+        if hello.yours > self.membership.own_contact().incarnation {
             self.handle_higher_incarnation(hello.yours);
         }
         for address in hello.addresses.iter().filter(|address| is_usable_address(**address)) {
             self.dialling.add_member_address(now, self.own, from, *address);
         }
-        let seen = self.peers.of(from).and_then(|peer| peer.address);
+        let seen = self.peers.get(from).and_then(|peer| peer.address);
         let address = hello.addresses.first().copied().or(seen);
         let contact = Contact { node: from, incarnation: hello.incarnation.min(Incarnation::MAX), address };
-        if self.peers.greet(from, contact.incarnation) {
-            self.health.reachable(now, from);
+        if self.peers.record_hello(from, contact.incarnation) {
+            self.health.mark_reachable(now, from);
             self.refresh_coordinator(from);
             self.send_own_head(from);
             self.purges.send_remembered(now, from, &mut self.out);
@@ -149,10 +149,11 @@ impl Cluster {
             self.backoffs.peer_connected(now, from, &mut self.out);
         }
         self.membership.peer_connected(now, contact);
-        let events = self.membership.merge(now, [MemberView { contact, refutations: 0, state: State::Alive }], true);
+        let events =
+            self.membership.merge(now, [MemberView { contact, refutations: 0, state: MemberState::Alive }], true);
         self.handle_membership_events(events);
-        if hello.members != self.membership.sum() {
-            self.send_list(from);
+        if hello.members != self.membership.checksum() {
+            self.send_member_list(from);
         } else {
             self.introduced = true;
         }
@@ -161,13 +162,13 @@ impl Cluster {
     /// Handles a report of a higher incarnation of this node than the current one. Either the wall clock went back
     /// before the node started, or another node has the same private key.
     pub(super) fn handle_higher_incarnation(&mut self, incarnation: Incarnation) {
-        self.usurped.add(self.now, REQUEST);
+        self.usurped.add(self.now, REQUEST_WEIGHT);
         if self.usurped.amount(self.now) >= USURPED_MAX {
-            self.usurped = Counter::new(self.now);
+            self.usurped = DecayingCounter::new(self.now);
             self.out.push(Output::DuplicateIdentity);
             return;
         }
-        let contact = Contact { incarnation: incarnation.next(), ..*self.membership.own() };
+        let contact = Contact { incarnation: incarnation.next(), ..*self.membership.own_contact() };
         // Start a new epoch, so that inventory updates from earlier incarnations do not appear newer than current ones.
         self.inventory.start_new_epoch(contact.incarnation);
         self.head.epoch = contact.incarnation;
@@ -182,14 +183,14 @@ impl Cluster {
             return;
         }
         self.config.addresses = addresses;
-        let own = *self.membership.own();
+        let own = *self.membership.own_contact();
         let address = self.config.addresses.first().copied();
         if address != own.address {
             let contact = Contact { incarnation: own.incarnation.next(), address, ..own };
             let events = self.membership.rejoin(self.now, contact);
             self.handle_membership_events(events);
         }
-        self.peers.greeted().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
+        self.peers.greeted_peers().collect::<Vec<_>>().into_iter().for_each(|peer| self.send_hello(peer));
     }
 
     pub(super) fn handle_swim(&mut self, from: NodeId, packet: &[u8]) {
@@ -204,7 +205,7 @@ impl Cluster {
         self.introduced |= members.iter().any(|member| member.node == from);
         let mut views = Vec::with_capacity(members.len());
         for member in members {
-            let own = self.membership.own().incarnation;
+            let own = self.membership.own_contact().incarnation;
             let incarnation = member.incarnation.min(Incarnation::MAX);
             if member.node == self.own && incarnation != own {
                 if incarnation > own {
@@ -212,7 +213,7 @@ impl Cluster {
                 }
                 continue;
             }
-            if member.state == State::Alive && !self.peers.is_connected(member.node) {
+            if member.state == MemberState::Alive && !self.peers.is_connected(member.node) {
                 for address in member.addresses.iter().filter(|address| is_usable_address(**address)) {
                     self.dialling.add_member_address(self.now, self.own, member.node, *address);
                 }
@@ -227,24 +228,24 @@ impl Cluster {
         for member in members {
             // A node's own `Hello` takes precedence over second-hand profiles, and non-members get no profile.
             if self.is_live(member.node) && !self.peers.is_greeted(member.node) {
-                self.profiles.insert(member.node, Profile::received(&member.name, member.client_port));
+                self.profiles.insert(member.node, Profile::from_wire(&member.name, member.client_port));
             }
         }
     }
 
-    fn send_list(&mut self, to: NodeId) {
-        let bytes = (self.membership.known() + 1) * MEMBER_BYTES;
+    fn send_member_list(&mut self, to: NodeId) {
+        let bytes = (self.membership.known_count() + 1) * MEMBER_BYTES;
         // A list that exceeds the burst limit is sent once the budget is full.
-        if self.lists < bytes.min(LISTS_MAX) {
+        if self.lists < bytes.min(MEMBER_LIST_BURST_BYTES) {
             return;
         }
         self.lists = self.lists.saturating_sub(bytes);
-        let own = MemberView { contact: *self.membership.own(), refutations: 0, state: State::Alive };
+        let own = MemberView { contact: *self.membership.own_contact(), refutations: 0, state: MemberState::Alive };
         let others = self.membership.member_views().filter(|view| view.contact.node != self.own);
         let views: Vec<MemberView> = core::iter::once(own).chain(others).collect();
         for some in views.chunks(MEMBERS_SENT) {
             let members: Vec<Member> = some.iter().map(|view| self.member(view)).collect();
-            self.send(to, Message::Members(ExtendedVec::of(members)));
+            self.send(to, Message::Members(ExtendedVec::truncated(members)));
         }
     }
 
@@ -263,7 +264,7 @@ impl Cluster {
                 true
             }
         });
-        let head = if node == self.own { Some(self.head) } else { self.heads.of(node).copied() };
+        let head = if node == self.own { Some(self.head) } else { self.heads.get(node).copied() };
         let profile = if node == self.own { Some(self.own_profile()) } else { self.profiles.get(&node).cloned() };
         let profile = profile.unwrap_or_default();
         Member {
@@ -271,7 +272,7 @@ impl Cluster {
             incarnation,
             refutations: view.refutations,
             state: view.state,
-            addresses: BoundedVec::of(addresses),
+            addresses: BoundedVec::truncated(addresses),
             head,
             name: profile.wire_name(),
             client_port: profile.client_port,
@@ -279,17 +280,17 @@ impl Cluster {
     }
 
     /// Acts on the events from the membership state machine.
-    pub(super) fn handle_membership_events(&mut self, events: Vec<Event>) {
+    pub(super) fn handle_membership_events(&mut self, events: Vec<MembershipEvent>) {
         for event in events {
             match event {
-                Event::Send(to, packet) => {
+                MembershipEvent::Send(to, packet) => {
                     if self.peers.is_greeted(to) {
-                        self.send(to, Message::Swim(BoundedBytes::of(&packet)));
+                        self.send(to, Message::Swim(BoundedBytes::truncated(&packet)));
                     }
                 }
-                Event::Up(contact) => self.member_up(contact),
-                Event::Down(node, found_out) => self.member_down(node, found_out),
-                Event::Rejoined(incarnation) => {
+                MembershipEvent::Up(contact) => self.member_up(contact),
+                MembershipEvent::Down(node, found_out) => self.member_down(node, found_out),
+                MembershipEvent::Rejoined(incarnation) => {
                     self.schedule_head();
                     self.leases.coordinators_changed(self.now);
                     self.out.push(Output::Rejoined(incarnation));
@@ -336,12 +337,12 @@ impl Cluster {
         let Some(view) = self.membership.member_views().find(|view| view.contact.node == node) else {
             return;
         };
-        let news = Message::Members(ExtendedVec::of([Member {
-            addresses: BoundedVec::of([]),
+        let news = Message::Members(ExtendedVec::truncated([Member {
+            addresses: BoundedVec::truncated([]),
             head: None,
             ..self.member(&view)
         }]));
-        for peer in self.peers.greeted().filter(|peer| *peer != node).collect::<Vec<_>>() {
+        for peer in self.peers.greeted_peers().filter(|peer| *peer != node).collect::<Vec<_>>() {
             self.send(peer, news.clone());
         }
     }
@@ -349,9 +350,9 @@ impl Cluster {
     /// Handles a peer's announcement that it is leaving.
     pub(super) fn handle_bye(&mut self, from: NodeId, incarnation: Incarnation) {
         if let Some(contact) =
-            self.membership.live().get(&from).copied().filter(|known| known.incarnation == incarnation)
+            self.membership.live_members().get(&from).copied().filter(|known| known.incarnation == incarnation)
         {
-            let view = MemberView { contact, refutations: u16::MAX, state: State::Down };
+            let view = MemberView { contact, refutations: u16::MAX, state: MemberState::Down };
             let events = self.membership.merge(self.now, [view], true);
             self.handle_membership_events(events);
         }
@@ -360,8 +361,8 @@ impl Cluster {
     }
 
     pub(super) fn leave(&mut self) {
-        let incarnation = self.membership.own().incarnation;
-        for peer in self.peers.greeted().collect::<Vec<_>>() {
+        let incarnation = self.membership.own_contact().incarnation;
+        for peer in self.peers.greeted_peers().collect::<Vec<_>>() {
             self.send(peer, Message::Bye(incarnation));
         }
         let events = self.membership.leave(self.now);
@@ -370,11 +371,11 @@ impl Cluster {
     }
 
     pub(super) fn own_profile(&self) -> Profile {
-        Profile::received(self.config.name.as_bytes(), self.config.client_port)
+        Profile::from_wire(self.config.name.as_bytes(), self.config.client_port)
     }
 
     pub(super) fn is_live(&self, node: NodeId) -> bool {
-        self.membership.live().contains_key(&node)
+        self.membership.live_members().contains_key(&node)
     }
 
     /// Updates whether `node` can be a coordinator, and schedules a check of its inventory.
@@ -382,9 +383,9 @@ impl Cluster {
         self.replicas.reachable(node);
         self.schedule_inventory_requests();
         let able = if node == self.own {
-            !self.draining()
+            !self.is_draining()
         } else {
-            let leaves = self.heads.of(node).is_some_and(|head| head.draining);
+            let leaves = self.heads.get(node).is_some_and(|head| head.draining);
             self.peers.is_greeted(node) && self.is_live(node) && !leaves
         };
         match (self.coordinators.binary_search(&node), able) {
@@ -406,7 +407,7 @@ impl Cluster {
     pub(super) fn dial(&mut self) {
         let now = self.now;
         let connected = |peer| self.peers.is_connected(peer) || self.peers.banned_until(now, peer).is_some();
-        for address in self.dialling.due(now, connected) {
+        for address in self.dialling.due_addresses(now, connected) {
             self.out.push(Output::Dial(address));
         }
         self.dialled_at = now;
@@ -420,18 +421,18 @@ impl Cluster {
         for peer in self.peers.overdue_hellos(now) {
             self.disconnect(peer, PeerFault::Silent);
         }
-        self.lists = (self.lists + LISTS_PER_SECOND).min(LISTS_MAX);
+        self.lists = (self.lists + LISTS_PER_SECOND).min(MEMBER_LIST_BURST_BYTES);
         if self.ticks.is_multiple_of(COMPARE_INTERVAL) {
-            let greeted: Vec<NodeId> = self.peers.greeted().collect();
+            let greeted: Vec<NodeId> = self.peers.greeted_peers().collect();
             self.random.pick(&greeted, 1).into_iter().for_each(|peer| self.send_hello(peer));
             self.dialling.expire(now, |peer| self.peers.is_connected(peer));
         }
-        self.forget_departed();
+        self.remove_departed();
     }
 
-    fn forget_departed(&mut self) {
+    fn remove_departed(&mut self) {
         let now = self.now;
-        let crowded = !self.departed.is_empty() && self.replicas.bytes() > self.config.mirrors_bytes_max / 2;
+        let crowded = !self.departed.is_empty() && self.replicas.size_bytes() > self.config.mirrors_bytes_max / 2;
         let forgotten: Vec<NodeId> = self
             .departed
             .iter()
@@ -440,13 +441,13 @@ impl Cluster {
             .collect();
         for node in forgotten {
             self.departed.remove(&node);
-            self.forget(node);
+            self.remove_node(node);
         }
     }
 
-    fn forget(&mut self, node: NodeId) {
-        self.heads.forget(node);
-        self.replicas.forget(node);
+    fn remove_node(&mut self, node: NodeId) {
+        self.heads.remove(node);
+        self.replicas.remove_peer(node);
         self.health.forget(self.now, node);
         self.top_requests.remove(&node);
         self.profiles.remove(&node);

@@ -10,7 +10,7 @@ use core::time::Duration;
 use super::ConnectionId;
 use crate::identity::{Incarnation, NodeId};
 use crate::output::PeerFault;
-use crate::popularity::{Counter, REQUEST};
+use crate::popularity::{DecayingCounter, REQUEST_WEIGHT};
 use crate::time::Instant;
 
 /// The maximum number of concurrent connections.
@@ -22,13 +22,13 @@ const SIMULTANEOUS_WINDOW: Duration = Duration::from_secs(3);
 /// A connection is closed if no `Hello` arrives within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The threshold for banning a peer: about four offences within ten seconds, or six within a minute.
-const OFFENCES_MAX: u32 = 7 * REQUEST / 2;
+const OFFENCES_MAX: u32 = 7 * REQUEST_WEIGHT / 2;
 /// The length of a ban.
 const BAN_DURATION: Duration = Duration::from_secs(60);
 /// The delay before redialling a peer with an incompatible protocol version, which may have been upgraded by then.
 const INCOMPATIBLE_REDIAL_DELAY: Duration = Duration::from_secs(30);
 /// The burst limit for the work that a peer can cause on this node. A small message costs about one unit.
-const BUDGET: u32 = 20_000;
+const MESSAGE_BUDGET: u32 = 20_000;
 const BUDGET_PER_SECOND: u64 = 5_000;
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -58,7 +58,7 @@ pub(super) struct Peer {
 
 #[derive(Debug)]
 struct Offender {
-    offences: Counter,
+    offences: DecayingCounter,
     total: u64,
     banned_until: Instant,
     /// Whether incoming connections from the peer are accepted before `banned_until`.
@@ -97,7 +97,7 @@ impl Peers {
             address,
             greeted: None,
             has_sent_head: false,
-            budget: BUDGET,
+            budget: MESSAGE_BUDGET,
             budget_at: now,
             warn_at: now,
         };
@@ -124,7 +124,7 @@ impl Peers {
         used
     }
 
-    pub(super) fn of(&self, peer: NodeId) -> Option<&Peer> {
+    pub(super) fn get(&self, peer: NodeId) -> Option<&Peer> {
         self.peers.get(&peer)
     }
 
@@ -142,12 +142,12 @@ impl Peers {
     }
 
     /// Returns the peers that have sent their `Hello`, ordered by ID.
-    pub(super) fn greeted(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn greeted_peers(&self) -> impl Iterator<Item = NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.greeted.is_some()).map(|(id, _)| *id)
     }
 
     /// Records the incarnation from a peer's `Hello`. Returns true for the first `Hello` on the connection.
-    pub(super) fn greet(&mut self, peer: NodeId, incarnation: Incarnation) -> bool {
+    pub(super) fn record_hello(&mut self, peer: NodeId, incarnation: Incarnation) -> bool {
         self.peers.get_mut(&peer).is_some_and(|peer| peer.greeted.replace(incarnation).is_none())
     }
 
@@ -165,13 +165,13 @@ impl Peers {
 
     /// Charges `cost` to the peer's budget. Returns whether the budget was sufficient, and whether a flood should be
     /// reported. The caller drops the message if the budget was not sufficient.
-    pub(super) fn charge(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
+    pub(super) fn charge_budget(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
         let Some(peer) = self.peers.get_mut(&peer) else {
             return (false, false);
         };
         let earned = now.since(peer.budget_at).as_millis() as u64 * BUDGET_PER_SECOND / 1000;
         if earned > 0 {
-            peer.budget = u32::try_from(u64::from(peer.budget) + earned).unwrap_or(BUDGET).min(BUDGET);
+            peer.budget = u32::try_from(u64::from(peer.budget) + earned).unwrap_or(MESSAGE_BUDGET).min(MESSAGE_BUDGET);
             peer.budget_at = now;
         }
         if peer.budget >= cost {
@@ -190,13 +190,13 @@ impl Peers {
         let Some(offender) = self.offender(now, peer) else {
             return false;
         };
-        offender.offences.add(now, REQUEST);
+        offender.offences.add(now, REQUEST_WEIGHT);
         offender.total += 1;
         let too_many = offender.offences.amount(now) >= OFFENCES_MAX;
         if too_many {
             offender.banned_until = now + BAN_DURATION;
             offender.may_come = false;
-            offender.offences = Counter::new(now);
+            offender.offences = DecayingCounter::new(now);
         }
         too_many
     }
@@ -217,7 +217,7 @@ impl Peers {
     }
 
     /// Returns the total number of offences recorded for `peer`.
-    pub(super) fn offences(&self, peer: NodeId) -> u64 {
+    pub(super) fn offence_count(&self, peer: NodeId) -> u64 {
         self.offenders.get(&peer).map_or(0, |offender| offender.total)
     }
 
@@ -239,7 +239,7 @@ impl Peers {
         if self.offenders.len() >= OFFENDERS_MAX && !self.offenders.contains_key(&peer) {
             return None;
         }
-        let fresh = || Offender { offences: Counter::new(now), total: 0, banned_until: now, may_come: false };
+        let fresh = || Offender { offences: DecayingCounter::new(now), total: 0, banned_until: now, may_come: false };
         Some(self.offenders.entry(peer).or_insert_with(fresh))
     }
 }
@@ -265,7 +265,7 @@ mod tests {
             let mut peers = Peers::default();
             assert_eq!(connect(&mut peers, at(0), first, 1), ConnectionDecision::Take(None));
             connect(&mut peers, at(100), second, 2);
-            assert_eq!(peers.of(HIGH).map(|peer| peer.connection), Some(ConnectionId(kept)));
+            assert_eq!(peers.get(HIGH).map(|peer| peer.connection), Some(ConnectionId(kept)));
         }
     }
 
@@ -286,7 +286,7 @@ mod tests {
         assert!(peers.record_offence(at(0), HIGH));
         assert_eq!(connect(&mut peers, at(1000), HIGH, 2), ConnectionDecision::Refuse(PeerFault::Banned));
         assert_eq!(connect(&mut peers, at(60_000), HIGH, 2), ConnectionDecision::Take(Some(ConnectionId(1))));
-        assert_eq!(peers.offences(HIGH), 4);
+        assert_eq!(peers.offence_count(HIGH), 4);
         // Infrequent offences never lead to a ban.
         assert!((1..20).all(|minute| !peers.record_offence(at(60_000 + minute * 60_000), HIGH)));
     }
@@ -295,9 +295,10 @@ mod tests {
     fn flood_is_dropped_and_reported_once_per_second() {
         let mut peers = Peers::default();
         connect(&mut peers, at(0), LOW, 1);
-        let responses: alloc::vec::Vec<_> = (0..BUDGET * 2).map(|_| peers.charge(at(1), HIGH, 1)).collect();
-        assert_eq!(responses.iter().filter(|(done, _)| *done).count(), BUDGET as usize);
+        let responses: alloc::vec::Vec<_> =
+            (0..MESSAGE_BUDGET * 2).map(|_| peers.charge_budget(at(1), HIGH, 1)).collect();
+        assert_eq!(responses.iter().filter(|(done, _)| *done).count(), MESSAGE_BUDGET as usize);
         assert_eq!(responses.iter().filter(|(_, complain)| *complain).count(), 1);
-        assert_eq!(peers.charge(at(1000), HIGH, 1000), (true, false));
+        assert_eq!(peers.charge_budget(at(1000), HIGH, 1000), (true, false));
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Profile {
 
 impl Profile {
     /// Creates a profile from untrusted input, sanitising and truncating the name.
-    pub(super) fn received(name: &[u8], client_port: u16) -> Self {
+    pub(super) fn from_wire(name: &[u8], client_port: u16) -> Self {
         let mut clean = String::new();
         for letter in String::from_utf8_lossy(name).chars().filter(|letter| !letter.is_control()) {
             if clean.len() + letter.len_utf8() > NODE_NAME_MAX {
@@ -31,7 +31,7 @@ impl Profile {
 
     /// Returns the name in its wire form.
     pub(super) fn wire_name(&self) -> BoundedBytes<NODE_NAME_MAX> {
-        BoundedBytes::of(self.name.as_bytes())
+        BoundedBytes::truncated(self.name.as_bytes())
     }
 
     /// Returns the client address of a node that peers reach at `address`. The port is the same unless the profile
@@ -50,14 +50,14 @@ mod tests {
 
     #[test]
     fn name_is_stripped_of_control_characters_and_truncated() {
-        assert_eq!(Profile::received(b"lab1\x1b[2J\n", 0).name, "lab1[2J");
-        assert_eq!(Profile::received(&[0xff; 64], 0).name.len(), 63, "three bytes for each that is no letter");
+        assert_eq!(Profile::from_wire(b"lab1\x1b[2J\n", 0).name, "lab1[2J");
+        assert_eq!(Profile::from_wire(&[0xff; 64], 0).name.len(), 63, "three bytes for each that is no letter");
     }
 
     #[test]
     fn client_address_uses_the_advertised_port() {
         let address: SocketAddr = "192.0.2.1:3142".parse().unwrap();
-        assert_eq!(Profile::received(b"", 0).client_address(address).port(), 3142);
-        assert_eq!(Profile::received(b"", 8080).client_address(address).port(), 8080);
+        assert_eq!(Profile::from_wire(b"", 0).client_address(address).port(), 3142);
+        assert_eq!(Profile::from_wire(b"", 8080).client_address(address).port(), 8080);
     }
 }

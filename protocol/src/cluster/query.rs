@@ -7,20 +7,20 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use super::Cluster;
-use crate::health::Plan;
+use crate::health::FetchPlan;
 use crate::identity::{Incarnation, Key, NodeId, affinity};
 use crate::membership::Contact;
 use crate::message::{Head, PurgeCause};
-use crate::popularity::REQUEST;
+use crate::popularity::REQUEST_WEIGHT;
 use crate::rendezvous::coordinator;
 
 /// An object read from a peer is cached locally if its recent local request count reaches this, in units of
-/// [`REQUEST`].
-const WORTH_KEEPING: u32 = 4 * REQUEST;
+/// [`REQUEST_WEIGHT`].
+const WORTH_KEEPING: u32 = 4 * REQUEST_WEIGHT;
 /// Loads are compared in steps of this size. With finer steps, all clients would be sent to the same node.
 const LOAD_STEP: u8 = 32;
 /// How long a peer's report of its most requested packages stays valid.
-const TOPS_TTL: Duration = Duration::from_secs(180);
+const TOP_REQUESTS_TTL: Duration = Duration::from_secs(180);
 
 /// The site as this node sees it.
 #[derive(Clone, Debug)]
@@ -60,12 +60,12 @@ pub struct MemberStatus {
 
 impl Cluster {
     /// Returns this node's ID.
-    pub const fn own(&self) -> NodeId {
+    pub const fn own_node_id(&self) -> NodeId {
         self.own
     }
 
     /// Returns this node's latest status summary.
-    pub const fn head(&self) -> &Head {
+    pub const fn own_head(&self) -> &Head {
         &self.head
     }
 
@@ -74,18 +74,18 @@ impl Cluster {
     /// The plan is only a hint. A peer may have evicted the object, and about 2 in 10,000 lookups are false positives.
     /// Peers that are dead, disconnected or known to have sent corrupt data are excluded. If all sources fail, send
     /// [`super::Input::RequestLease`] with the last one as `broken`.
-    pub fn plan(&self, key: Key) -> Plan {
-        let holders = self.replicas.holders(key.short()).filter(|peer| self.is_usable(*peer));
+    pub fn plan_fetch(&self, key: Key) -> FetchPlan {
+        let holders = self.replicas.holders(key.short_hash()).filter(|peer| self.is_usable(*peer));
         let sources = self.health.sources(self.now, key, holders.map(|peer| (peer, self.load_of(peer))));
-        let wanted = self.replication.local().amount(self.now, &key) >= WORTH_KEEPING;
+        let wanted = self.replication.local_popularity().amount(self.now, &key) >= WORTH_KEEPING;
         // Keep the object if only one peer has it, because that peer can evict it or leave at any time.
         let keep = wanted || sources.len() < 2;
-        Plan { sources, keep }
+        FetchPlan { sources, keep }
     }
 
     /// Returns whether this node's cache contains `key`.
     pub fn holds(&self, key: Key) -> bool {
-        self.inventory.holds(key.short())
+        self.inventory.holds(key.short_hash())
     }
 
     /// Returns how many other live nodes probably have `key`, not counting draining nodes. Eviction uses this to remove
@@ -102,8 +102,8 @@ impl Cluster {
     }
 
     fn staying_holders(&self, key: Key) -> impl Iterator<Item = NodeId> {
-        let stays = |peer: &NodeId| self.heads.of(*peer).is_some_and(|head| !head.draining);
-        self.replicas.holders(key.short()).filter(|peer| self.is_live(*peer)).filter(stays)
+        let stays = |peer: &NodeId| self.heads.get(*peer).is_some_and(|head| !head.draining);
+        self.replicas.holders(key.short_hash()).filter(|peer| self.is_live(*peer)).filter(stays)
     }
 
     /// Returns the cause of a purge that matches these keys or this URL and was issued since the object's last
@@ -130,12 +130,12 @@ impl Cluster {
 
     /// Returns the live members other than this node, whether connected or not, ordered by ID.
     pub fn members(&self) -> impl ExactSizeIterator<Item = NodeId> {
-        self.membership.live().keys().copied()
+        self.membership.live_members().keys().copied()
     }
 
     /// Returns the live members that are connected, ordered by ID.
-    pub fn reachable(&self) -> impl Iterator<Item = NodeId> {
-        self.membership.live().keys().copied().filter(|peer| self.peers.is_greeted(*peer))
+    pub fn reachable_members(&self) -> impl Iterator<Item = NodeId> {
+        self.membership.live_members().keys().copied().filter(|peer| self.peers.is_greeted(*peer))
     }
 
     /// Returns a node's display name, if it has sent one.
@@ -157,26 +157,30 @@ impl Cluster {
 
     /// Returns the nodes that can serve clients, each with its load and client address, ordered by ID.
     pub(super) fn nodes_for_clients(&self) -> Vec<(u8, NodeId, Option<SocketAddr>)> {
-        let stays = |node: NodeId| self.heads.of(node).is_none_or(|head| !head.draining);
-        let others =
-            self.membership.live().values().filter(|contact| self.is_usable(contact.node) && stays(contact.node));
+        let stays = |node: NodeId| self.heads.get(node).is_none_or(|head| !head.draining);
+        let others = self
+            .membership
+            .live_members()
+            .values()
+            .filter(|contact| self.is_usable(contact.node) && stays(contact.node));
         let own_address = self.config.addresses.first().map(|address| self.own_profile().client_address(*address));
         let own = (self.head.load, self.own, own_address);
         let mut nodes: Vec<_> = others
             .map(|contact| (self.load_of(contact.node), contact.node, self.client_address(contact)))
-            .chain((!self.draining()).then_some(own))
+            .chain((!self.is_draining()).then_some(own))
             .collect();
         nodes.sort_unstable_by_key(|(_, node, _)| *node);
         nodes
     }
 
-    /// Returns the most requested package names in the site, in descending order, with counts in units of [`REQUEST`].
+    /// Returns the most requested package names in the site, in descending order, with counts in units of
+    /// [`REQUEST_WEIGHT`].
     pub fn popular_names(&self, count: usize) -> Vec<(String, u64)> {
         let mut sums: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-        for (name, amount) in self.names.tops(self.now, count.max(64)) {
+        for (name, amount) in self.names.most_requested(self.now, count.max(64)) {
             *sums.entry(name).or_default() += u64::from(amount);
         }
-        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < TOPS_TTL) {
+        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < TOP_REQUESTS_TTL) {
             for demand in tops.names.iter() {
                 *sums.entry(demand.name.to_vec()).or_default() += u64::from(demand.amount);
             }
@@ -187,19 +191,20 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the most requested package names on this node, in descending order, with counts in units of [`REQUEST`].
+    /// Returns the most requested package names on this node, in descending order, with counts in units of
+    /// [`REQUEST_WEIGHT`].
     pub fn local_name_counts(&self, count: usize) -> Vec<(String, u32)> {
-        let names = self.names.tops(self.now, count).into_iter();
+        let names = self.names.most_requested(self.now, count).into_iter();
         names.map(|(name, amount)| (String::from_utf8_lossy(&name).into_owned(), amount)).collect()
     }
 
-    /// Returns the most requested keys in the site, in descending order, with counts in units of [`REQUEST`].
+    /// Returns the most requested keys in the site, in descending order, with counts in units of [`REQUEST_WEIGHT`].
     pub fn popular_keys(&self, count: usize) -> Vec<(Key, u64)> {
         let mut sums: BTreeMap<Key, u64> = BTreeMap::new();
-        for (key, amount) in self.replication.local().tops(self.now, count.max(64)) {
+        for (key, amount) in self.replication.local_popularity().most_requested(self.now, count.max(64)) {
             *sums.entry(key).or_default() += u64::from(amount);
         }
-        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < TOPS_TTL) {
+        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < TOP_REQUESTS_TTL) {
             for demand in tops.objects.iter() {
                 *sums.entry(demand.key).or_default() += u64::from(demand.amount);
             }
@@ -215,29 +220,29 @@ impl Cluster {
             address: contact.address,
             client_address: self.client_address(contact),
             connected: self.peers.is_greeted(contact.node),
-            head: self.heads.of(contact.node).copied(),
+            head: self.heads.get(contact.node).copied(),
             current: self.replicas.is_current(contact.node),
-            offences: self.peers.offences(contact.node),
+            offences: self.peers.offence_count(contact.node),
         };
         Status {
-            incarnation: self.membership.own().incarnation,
+            incarnation: self.membership.own_contact().incarnation,
             head: self.head,
-            members: self.membership.live().values().map(member).collect(),
-            mirrors_bytes: self.replicas.bytes(),
+            members: self.membership.live_members().values().map(member).collect(),
+            mirrors_bytes: self.replicas.size_bytes(),
         }
     }
 
     /// Returns a node other than `requester` that probably has `key`. Returns `None` if `requester` appears to have the
     /// key itself, because it then needs a different version.
     pub(super) fn holder_for(&self, requester: NodeId, key: Key) -> Option<NodeId> {
-        let own = self.inventory.holds(key.short());
-        if self.replicas.holds(requester, key.short()) || (own && requester == self.own) {
+        let own = self.inventory.holds(key.short_hash());
+        if self.replicas.holds(requester, key.short_hash()) || (own && requester == self.own) {
             return None;
         }
         if own {
             return Some(self.own);
         }
-        self.plan(key).sources.first().map(|source| source.peer).filter(|peer| *peer != requester)
+        self.plan_fetch(key).sources.first().map(|source| source.peer).filter(|peer| *peer != requester)
     }
 
     fn is_usable(&self, peer: NodeId) -> bool {
@@ -250,7 +255,7 @@ impl Cluster {
     }
 
     fn load_of(&self, peer: NodeId) -> u8 {
-        self.heads.of(peer).map_or(0, |head| head.load)
+        self.heads.get(peer).map_or(0, |head| head.load)
     }
 }
 
@@ -262,8 +267,8 @@ pub(super) fn without_load(nodes: Vec<(u8, NodeId, Option<SocketAddr>)>) -> Vec<
 /// assignment, the busiest of 100 nodes would have 50% more clients than average.
 pub(super) const fn node_index_for(client: u64, count: usize) -> usize {
     /// 2^64 divided by the golden ratio. Any number of its consecutive multiples is spread evenly.
-    const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
-    ((client.wrapping_mul(GOLDEN) as u128 * count as u128) >> 64) as usize
+    const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+    ((client.wrapping_mul(GOLDEN_RATIO) as u128 * count as u128) >> 64) as usize
 }
 
 fn top_entries<K: Ord>(sums: BTreeMap<K, u64>, count: usize) -> Vec<(K, u64)> {

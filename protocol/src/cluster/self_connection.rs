@@ -53,12 +53,12 @@ impl Cluster {
             return;
         }
         if let Ok((Some(Message::Hello(hello)), _)) = Message::decode(bytes) {
-            self.recognised(hello.incarnation);
+            self.handle_recognised(hello.incarnation);
         }
     }
 
-    fn recognised(&mut self, incarnation: Incarnation) {
-        if incarnation == self.membership.own().incarnation {
+    fn handle_recognised(&mut self, incarnation: Incarnation) {
+        if incarnation == self.membership.own_contact().incarnation {
             for reflection in core::mem::take(&mut self.self_connections.open) {
                 reflection.address.into_iter().for_each(|address| self.dialling.mark_own(address));
                 self.close_self_connection(reflection.connection, None);

@@ -5,7 +5,7 @@ use alloc::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::message::{Hello, Member, State};
+use crate::message::{Hello, Member, MemberState};
 use crate::output::PeerFault;
 use crate::wire::{Appended, BoundedBytes, BoundedVec, ExtendedVec};
 
@@ -16,7 +16,7 @@ fn at(millis: u64) -> Instant {
     Instant::from_micros(millis * 1000)
 }
 
-fn alone() -> Cluster {
+fn lone_cluster() -> Cluster {
     Cluster::new(Config::default(), NodeId([1; 16]), Incarnation(5), 1, at(0))
 }
 
@@ -25,25 +25,25 @@ fn outputs(cluster: &mut Cluster) -> Vec<Output> {
 }
 
 /// Returns a node that has exchanged `Hello` messages with `PEER`.
-fn met() -> Cluster {
-    let mut cluster = alone();
-    meet(&mut cluster, PEER);
+fn cluster_with_peer() -> Cluster {
+    let mut cluster = lone_cluster();
+    connect_peer(&mut cluster, PEER);
     outputs(&mut cluster);
     cluster
 }
 
 /// Connects `peer` and delivers its `Hello`.
-fn meet(cluster: &mut Cluster, peer: NodeId) {
+fn connect_peer(cluster: &mut Cluster, peer: NodeId) {
     let connection = ConnectionId(1);
     cluster.handle(at(1), Input::Connected { peer, connection, address: None, dialled: false });
     let hello = Hello {
         version: VERSION,
         oldest: VERSION_OLDEST,
         incarnation: Incarnation(7),
-        addresses: BoundedVec::of(["192.0.2.9:3142".parse().unwrap()]),
+        addresses: BoundedVec::truncated(["192.0.2.9:3142".parse().unwrap()]),
         yours: Incarnation(0),
         members: 0,
-        name: Appended(BoundedBytes::of(b"lab9")),
+        name: Appended(BoundedBytes::truncated(b"lab9")),
         client_port: Appended(8080),
     };
     cluster.handle(at(2), Input::Received { from: peer, bytes: Message::Hello(hello).encode() });
@@ -57,7 +57,7 @@ fn head(node: NodeId) -> Head {
 
 #[test]
 fn bye_message_is_reported_as_goodbye() {
-    let mut cluster = met();
+    let mut cluster = cluster_with_peer();
     let bytes = Message::Bye(Incarnation(7)).encode();
     cluster.handle(at(3), Input::Received { from: PEER, bytes });
     assert!(outputs(&mut cluster).contains(&Output::Goodbye(PEER)));
@@ -65,51 +65,54 @@ fn bye_message_is_reported_as_goodbye() {
 
 #[test]
 fn single_node_decides_immediately() {
-    let mut cluster = alone();
+    let mut cluster = lone_cluster();
     cluster.handle(at(0), Input::RequestLease { key: KEY, broken: None });
     cluster.handle(at(0), Input::QueryFreshness { key: KEY, age: Duration::ZERO });
     let outputs = outputs(&mut cluster);
     assert!(outputs.contains(&Output::Granted { key: KEY, shared: true }));
     assert!(outputs.contains(&Output::Revalidate(KEY)));
-    assert!(cluster.plan(KEY).sources.is_empty());
+    assert!(cluster.plan_fetch(KEY).sources.is_empty());
 }
 
 #[test]
 fn new_node_holds_lease_requests_until_each_peer_sends_its_head() {
-    let mut cluster = met();
+    let mut cluster = cluster_with_peer();
     let other = NodeId([8; 16]);
     let listed = |node| Member {
         node,
         incarnation: Incarnation(7),
         refutations: 0,
-        state: State::Alive,
-        addresses: BoundedVec::of([]),
+        state: MemberState::Alive,
+        addresses: BoundedVec::truncated([]),
         head: Some(head(node)),
-        name: BoundedBytes::of(b""),
+        name: BoundedBytes::truncated(b""),
         client_port: 0,
     };
-    let list = Message::Members(ExtendedVec::of([listed(PEER), listed(other)])).encode();
+    let list = Message::Members(ExtendedVec::truncated([listed(PEER), listed(other)])).encode();
     cluster.handle(at(3), Input::Received { from: PEER, bytes: list });
-    meet(&mut cluster, other);
+    connect_peer(&mut cluster, other);
     cluster.handle(at(4), Input::RequestLease { key: KEY, broken: None });
-    let claims = |cluster: &mut Cluster| {
-        let is_claim = |output: &Output| match output {
-            Output::Send { frame, .. } => matches!(Message::decode(frame), Ok((Some(Message::Claim(..)), _))),
+    let lease_requests = |cluster: &mut Cluster| {
+        let is_lease_request = |output: &Output| match output {
+            Output::Send { frame, .. } => matches!(Message::decode(frame), Ok((Some(Message::LeaseRequest(..)), _))),
             output => matches!(output, Output::Granted { .. }),
         };
-        outputs(cluster).iter().filter(|output| is_claim(output)).count()
+        outputs(cluster).iter().filter(|output| is_lease_request(output)).count()
     };
-    assert_eq!(claims(&mut cluster), 0, "the other may have stored it since");
-    cluster
-        .handle(at(5), Input::Received { from: other, bytes: Message::Heads(ExtendedVec::of([head(other)])).encode() });
-    assert_eq!(claims(&mut cluster), 1);
+    assert_eq!(lease_requests(&mut cluster), 0, "the other may have stored it since");
+    cluster.handle(
+        at(5),
+        Input::Received { from: other, bytes: Message::Heads(ExtendedVec::truncated([head(other)])).encode() },
+    );
+    assert_eq!(lease_requests(&mut cluster), 1);
 }
 
 #[test]
 fn status_shows_name_addresses_and_cache_size_of_a_peer() {
-    let mut cluster = met();
+    let mut cluster = cluster_with_peer();
     let head = Head { beat: 1, sequence: 3, count: 3, bytes: 7 << 30, ..head(PEER) };
-    cluster.handle(at(3), Input::Received { from: PEER, bytes: Message::Heads(ExtendedVec::of([head])).encode() });
+    cluster
+        .handle(at(3), Input::Received { from: PEER, bytes: Message::Heads(ExtendedVec::truncated([head])).encode() });
     let clients = Some("192.0.2.9:8080".parse().unwrap());
     let status = cluster.status();
     let member = &status.members[0];
@@ -121,11 +124,11 @@ fn status_shows_name_addresses_and_cache_size_of_a_peer() {
 
 #[test]
 fn small_load_changes_publish_no_head() {
-    let mut cluster = alone();
+    let mut cluster = lone_cluster();
     let mut beat = |seconds: u64, load, free_space| {
         cluster.handle(at(seconds * 1000), Input::Load { load, free_space, bytes: 0 });
         cluster.handle(at(seconds * 1000 + 500), Input::Tick);
-        cluster.head().beat
+        cluster.own_head().beat
     };
     let first = beat(1, 0, 9);
     assert_eq!((2..20).map(|seconds| beat(seconds, (seconds % 2) as u8, 9)).max(), Some(first));
@@ -135,7 +138,7 @@ fn small_load_changes_publish_no_head() {
 
 #[test]
 fn drain_is_announced_immediately() {
-    let mut cluster = met();
+    let mut cluster = cluster_with_peer();
     cluster.handle(at(10), Input::Drain(true));
     let told = |cluster: &mut Cluster| {
         let heads = |output| match output {
@@ -159,7 +162,7 @@ fn drain_is_announced_immediately() {
 
 #[test]
 fn node_that_has_left_produces_no_output() {
-    let mut cluster = met();
+    let mut cluster = cluster_with_peer();
     cluster.handle(at(10), Input::Leave);
     assert!(outputs(&mut cluster).iter().any(|output| matches!(output, Output::Send { to: PEER, .. })));
     cluster.handle(at(20), Input::RequestLease { key: KEY, broken: None });
@@ -168,7 +171,7 @@ fn node_that_has_left_produces_no_output() {
 
 #[test]
 fn peer_without_hello_is_disconnected() {
-    let mut cluster = alone();
+    let mut cluster = lone_cluster();
     let connection = ConnectionId(1);
     cluster.handle(at(1), Input::Connected { peer: PEER, connection, address: None, dialled: false });
     while let Some(deadline) = cluster.poll_deadline().filter(|deadline| *deadline < at(8000)) {
@@ -179,11 +182,11 @@ fn peer_without_hello_is_disconnected() {
 
 #[test]
 fn own_address_is_not_dialled_again() {
-    let mut cluster = alone();
+    let mut cluster = lone_cluster();
     let address = "192.0.2.1:3142".parse().unwrap();
     cluster.handle(at(0), Input::Discovered { address, peer: None });
     assert_eq!(outputs(&mut cluster), [Output::Dial(address)]);
-    let (peer, connection) = (cluster.own(), ConnectionId(1));
+    let (peer, connection) = (cluster.own_node_id(), ConnectionId(1));
     cluster.handle(at(1), Input::Connected { peer, connection, address: Some(address), dialled: true });
     let [Output::Send { frame, .. }] = &outputs(&mut cluster)[..] else { panic!("it says hello") };
     cluster.handle(at(1), Input::Received { from: peer, bytes: frame.clone() });
@@ -195,7 +198,7 @@ fn own_address_is_not_dialled_again() {
 
 #[test]
 fn earlier_time_does_not_move_the_clock_back() {
-    let mut cluster = met();
+    let mut cluster = cluster_with_peer();
     cluster.handle(at(5000), Input::Tick);
     cluster.handle(at(10), Input::RequestLease { key: KEY, broken: None });
     assert!(cluster.poll_deadline() >= Some(at(5000)));
@@ -210,7 +213,7 @@ fn messages_to(peer: NodeId, outputs: Vec<Output>) -> Vec<Message> {
     outputs.into_iter().filter_map(frame).filter_map(|frame| Message::decode(&frame).ok()?.0).collect()
 }
 
-/// Returns a key whose coordinator is `node`, which must be one of the two nodes in [`met`].
+/// Returns a key whose coordinator is `node`, which must be one of the two nodes in [`cluster_with_peer`].
 fn key_coordinated_by(node: NodeId) -> Key {
     (0..=u8::MAX)
         .map(|n| Key([n; 16]))
@@ -221,7 +224,7 @@ fn key_coordinated_by(node: NodeId) -> Key {
 #[test]
 fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
     let other = NodeId([8; 16]);
-    let mut cluster = met();
+    let mut cluster = cluster_with_peer();
     let key = key_coordinated_by(PEER);
     cluster.handle(at(10), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
     assert!(outputs(&mut cluster).contains(&Output::Copy { key, from: other }));
@@ -234,12 +237,12 @@ fn completed_copy_is_reported_to_the_coordinator_and_used_as_a_source() {
     cluster.handle(at(12), Input::Received { from: PEER, bytes: Message::Copy(key, other).encode() });
     assert_eq!(messages_to(PEER, outputs(&mut cluster)), [Message::Ended(key, true), Message::Copied(key, true)]);
 
-    let mut coordinator = met();
-    meet(&mut coordinator, other);
+    let mut coordinator = cluster_with_peer();
+    connect_peer(&mut coordinator, other);
     outputs(&mut coordinator);
-    let key = key_coordinated_by(coordinator.own());
+    let key = key_coordinated_by(coordinator.own_node_id());
     coordinator.handle(at(10), Input::Received { from: other, bytes: Message::Ended(key, true).encode() });
-    coordinator.handle(at(11), Input::Received { from: PEER, bytes: Message::Claim(key, None).encode() });
+    coordinator.handle(at(11), Input::Received { from: PEER, bytes: Message::LeaseRequest(key, None).encode() });
     let verdict = Message::Verdict(key, crate::message::LeaseVerdict::Follow(other));
     assert_eq!(messages_to(PEER, outputs(&mut coordinator)), [verdict]);
 }
@@ -257,7 +260,7 @@ impl Pair {
         let new = |number| Cluster::new(Config::default(), NodeId([number; 16]), Incarnation(5), 1, at(0));
         let mut pair = Self { first: new(1), second: new(9), said: Vec::new(), now: 0 };
         let connection = ConnectionId(1);
-        let (first, second) = (pair.first.own(), pair.second.own());
+        let (first, second) = (pair.first.own_node_id(), pair.second.own_node_id());
         pair.first.handle(at(0), Input::Connected { peer: second, connection, address: None, dialled: false });
         pair.second.handle(at(0), Input::Connected { peer: first, connection, address: None, dialled: true });
         pair.run(1000);
@@ -267,7 +270,7 @@ impl Pair {
     fn run(&mut self, millis: u64) {
         let end = self.now + millis;
         while self.now < end {
-            let (first, second) = (self.first.own(), self.second.own());
+            let (first, second) = (self.first.own_node_id(), self.second.own_node_id());
             self.first.handle(at(self.now), Input::Tick);
             self.second.handle(at(self.now), Input::Tick);
             for output in outputs(&mut self.first) {
@@ -308,8 +311,8 @@ fn exactly_one_of_two_holders_keeps_the_object() {
 #[test]
 fn replayed_messages_change_nothing() {
     let mut pair = Pair::new();
-    let (peer, third) = (pair.second.own(), NodeId([8; 16]));
-    let sources = |pair: &Pair| pair.first.plan(KEY).sources.len();
+    let (peer, third) = (pair.second.own_node_id(), NodeId([8; 16]));
+    let sources = |pair: &Pair| pair.first.plan_fetch(KEY).sources.len();
     pair.second.handle(at(pair.now), Input::Stored(KEY));
     pair.run(1000);
     assert_eq!(sources(&pair), 1);
@@ -317,7 +320,7 @@ fn replayed_messages_change_nothing() {
     pair.run(1000);
     assert_eq!(sources(&pair), 0);
 
-    meet(&mut pair.first, third);
+    connect_peer(&mut pair.first, third);
     outputs(&mut pair.first);
     let known =
         |pair: &Pair| pair.first.status().members.iter().map(|member| (member.node, member.head)).collect::<Vec<_>>();
@@ -342,7 +345,7 @@ proptest! {
     /// The fourth offence bans the peer, and its later packets are ignored.
     #[test]
     fn arbitrary_bytes_do_not_panic_and_the_fourth_offence_bans_the_peer(packets in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..60), 1..40)) {
-        let mut cluster = met();
+        let mut cluster = cluster_with_peer();
         for (number, bytes) in packets.into_iter().enumerate() {
             cluster.handle(at(10 + number as u64), Input::Received { from: PEER, bytes });
         }
@@ -356,9 +359,9 @@ proptest! {
     /// A member sends well-framed messages with arbitrary bodies in arbitrary order.
     #[test]
     fn arbitrary_message_bodies_do_not_panic(kinds in prop::collection::vec((1u8..26, prop::collection::vec(any::<u8>(), 0..80)), 1..60)) {
-        let mut cluster = met();
+        let mut cluster = cluster_with_peer();
         for (number, (kind, body)) in kinds.into_iter().enumerate() {
-            let bytes = crate::wire::frame(kind, &body);
+            let bytes = crate::wire::encode_frame(kind, &body);
             cluster.handle(at(10 + number as u64 * 3000), Input::Received { from: PEER, bytes });
             let connection = ConnectionId(number as u64 + 2);
             cluster.handle(at(11 + number as u64 * 3000), Input::Connected { peer: PEER, connection, address: None, dialled: true });

@@ -13,10 +13,10 @@ fn at(millis: u64) -> Instant {
 }
 
 fn coordinator_with_leases(askers: impl Iterator<Item = u8>) -> (Leases, Vec<LeaseVerdict>) {
-    let (mut claims, coordinators) = (Leases::default(), [node(1)]);
+    let (mut lease_requests, coordinators) = (Leases::default(), [node(1)]);
     let context = LeaseContext { now: at(0), own: node(1), coordinators: &coordinators };
-    let verdicts = askers.map(|requester| claims.decide(&context, node(requester), KEY, None, None)).collect();
-    (claims, verdicts)
+    let verdicts = askers.map(|requester| lease_requests.decide(&context, node(requester), KEY, None, None)).collect();
+    (lease_requests, verdicts)
 }
 
 #[test]
@@ -33,26 +33,26 @@ fn one_lease_is_granted_and_no_source_has_more_than_two_followers() {
 
 #[test]
 fn first_node_to_report_a_failed_fetcher_gets_the_lease() {
-    let (mut claims, _) = coordinator_with_leases(2..=9);
+    let (mut lease_requests, _) = coordinator_with_leases(2..=9);
     let coordinators = [node(1)];
     let context = LeaseContext { now: at(10), own: node(1), coordinators: &coordinators };
-    assert_eq!(claims.decide(&context, node(3), KEY, Some(node(2)), None), LeaseVerdict::Granted);
-    assert_eq!(claims.decide(&context, node(4), KEY, Some(node(2)), None), LeaseVerdict::Follow(node(3)));
+    assert_eq!(lease_requests.decide(&context, node(3), KEY, Some(node(2)), None), LeaseVerdict::Granted);
+    assert_eq!(lease_requests.decide(&context, node(4), KEY, Some(node(2)), None), LeaseVerdict::Follow(node(3)));
 }
 
 #[test]
 fn renewed_or_finished_download_is_remembered_until_it_expires() {
-    let (mut claims, _) = coordinator_with_leases(2..=2);
+    let (mut lease_requests, _) = coordinator_with_leases(2..=2);
     let coordinators = [node(1)];
     let later = LeaseContext { now: at(1900), own: node(1), coordinators: &coordinators };
-    claims.handle_renewal(later.now, node(2), &[KEY]);
+    lease_requests.handle_renewal(later.now, node(2), &[KEY]);
     let context = LeaseContext { now: at(3800), ..later };
-    assert_eq!(claims.decide(&context, node(3), KEY, None, None), LeaseVerdict::Follow(node(2)));
-    claims.record_ended(context.now, node(2), KEY, true);
+    assert_eq!(lease_requests.decide(&context, node(3), KEY, None, None), LeaseVerdict::Follow(node(2)));
+    lease_requests.record_ended(context.now, node(2), KEY, true);
     let context = LeaseContext { now: at(13_000), ..context };
-    assert_eq!(claims.decide(&context, node(4), KEY, None, None), LeaseVerdict::Follow(node(3)));
+    assert_eq!(lease_requests.decide(&context, node(4), KEY, None, None), LeaseVerdict::Follow(node(3)));
     let context = LeaseContext { now: at(14_000), ..context };
-    assert_eq!(claims.decide(&context, node(5), KEY, None, None), LeaseVerdict::Granted);
+    assert_eq!(lease_requests.decide(&context, node(5), KEY, None, None), LeaseVerdict::Granted);
 }
 
 #[test]
@@ -60,17 +60,17 @@ fn silent_coordinator_and_deputy_lead_to_an_unshared_download() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
-    let (mut claims, mut out) = (Leases::default(), Outbox::default());
+    let (mut lease_requests, mut out) = (Leases::default(), Outbox::default());
     let context = |now| LeaseContext { now, own, coordinators: &coordinators };
-    claims.request_lease(&context(at(0)), KEY, None, None, &mut out);
-    assert_eq!(out.messages(), [(first.unwrap(), Message::Claim(KEY, None))]);
-    assert_eq!(claims.deadline(), Some(at(200)));
-    claims.advance(&context(at(200)), &mut out);
-    assert_eq!(out.messages(), [(second.unwrap(), Message::Claim(KEY, None))]);
-    claims.advance(&context(at(400)), &mut out);
+    lease_requests.request_lease(&context(at(0)), KEY, None, None, &mut out);
+    assert_eq!(out.messages(), [(first.unwrap(), Message::LeaseRequest(KEY, None))]);
+    assert_eq!(lease_requests.deadline(), Some(at(200)));
+    lease_requests.advance(&context(at(200)), &mut out);
+    assert_eq!(out.messages(), [(second.unwrap(), Message::LeaseRequest(KEY, None))]);
+    lease_requests.advance(&context(at(400)), &mut out);
     assert!(core::iter::from_fn(|| out.pop()).any(|output| output == Output::Granted { key: KEY, shared: false }));
     // A response that arrives after the timeout is ignored.
-    claims.handle_verdict(&context(at(401)), second.unwrap(), KEY, LeaseVerdict::Follow(node(7)), &mut out);
+    lease_requests.handle_verdict(&context(at(401)), second.unwrap(), KEY, LeaseVerdict::Follow(node(7)), &mut out);
     assert_eq!(out.pop(), None);
 }
 
@@ -79,24 +79,24 @@ fn suspended_requester_extends_its_timeout() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
-    let (mut claims, mut out) = (Leases::default(), Outbox::default());
+    let (mut lease_requests, mut out) = (Leases::default(), Outbox::default());
     let context = |now| LeaseContext { now, own, coordinators: &coordinators };
-    claims.request_lease(&context(at(0)), KEY, None, None, &mut out);
+    lease_requests.request_lease(&context(at(0)), KEY, None, None, &mut out);
     out.messages();
-    claims.advance(&context(at(4000)), &mut out);
-    assert_eq!((out.pop(), claims.deadline()), (None, Some(at(4200))));
-    claims.handle_verdict(&context(at(4001)), first.unwrap(), KEY, LeaseVerdict::Follow(node(7)), &mut out);
+    lease_requests.advance(&context(at(4000)), &mut out);
+    assert_eq!((out.pop(), lease_requests.deadline()), (None, Some(at(4200))));
+    lease_requests.handle_verdict(&context(at(4001)), first.unwrap(), KEY, LeaseVerdict::Follow(node(7)), &mut out);
     assert_eq!(out.pop(), Some(Output::Follow { key: KEY, peer: node(7) }));
 }
 
 #[test]
 fn object_with_one_holder_is_relayed_by_its_readers() {
-    let (mut claims, coordinators, holder) = (Leases::default(), [node(1)], Some(node(2)));
+    let (mut lease_requests, coordinators, holder) = (Leases::default(), [node(1)], Some(node(2)));
     let context = LeaseContext { now: at(0), own: node(1), coordinators: &coordinators };
-    let sources = [3, 4, 5].map(|requester| claims.decide(&context, node(requester), KEY, None, holder));
+    let sources = [3, 4, 5].map(|requester| lease_requests.decide(&context, node(requester), KEY, None, holder));
     assert_eq!(sources, [2, 3, 4].map(|source| LeaseVerdict::Follow(node(source))));
     // The holder turns out not to have the object any more.
-    assert_eq!(claims.decide(&context, node(3), KEY, holder, holder), LeaseVerdict::Granted);
+    assert_eq!(lease_requests.decide(&context, node(3), KEY, holder, holder), LeaseVerdict::Granted);
 }
 
 #[test]
@@ -106,13 +106,13 @@ fn requester_reads_from_a_known_holder_despite_a_grant() {
     let own = coordinators.into_iter().find(|node| Some(*node) != first).unwrap();
     let context = |now| LeaseContext { now, own, coordinators: &coordinators };
     let follows = Some(Output::Follow { key: KEY, peer: node(7) });
-    let (mut claims, mut out) = (Leases::default(), Outbox::default());
-    claims.request_lease(&context(at(0)), KEY, None, Some(node(7)), &mut out);
+    let (mut lease_requests, mut out) = (Leases::default(), Outbox::default());
+    lease_requests.request_lease(&context(at(0)), KEY, None, Some(node(7)), &mut out);
     out.messages();
-    claims.handle_verdict(&context(at(1)), first.unwrap(), KEY, LeaseVerdict::Granted, &mut out);
+    lease_requests.handle_verdict(&context(at(1)), first.unwrap(), KEY, LeaseVerdict::Granted, &mut out);
     assert_eq!((out.pop(), out.pop()), (follows.clone(), None));
     // The node also reads from the holder if there is no coordinator.
     let nobody = LeaseContext { coordinators: &[], ..context(at(2)) };
-    claims.request_lease(&nobody, KEY, None, Some(node(7)), &mut out);
+    lease_requests.request_lease(&nobody, KEY, None, Some(node(7)), &mut out);
     assert_eq!((out.pop(), out.pop()), (follows, None));
 }

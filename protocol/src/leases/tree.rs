@@ -31,7 +31,7 @@ struct TreeNode {
 }
 
 impl RelayTree {
-    pub(super) fn of(fetcher: NodeId) -> Self {
+    pub(super) fn new(fetcher: NodeId) -> Self {
         let root = TreeNode { source: fetcher, depth: 0, followers: 0 };
         Self { fetcher, nodes: BTreeMap::from([(fetcher, root)]) }
     }
@@ -106,7 +106,7 @@ mod tests {
     }
 
     fn with_followers(count: u16) -> RelayTree {
-        let mut tree = RelayTree::of(node(0));
+        let mut tree = RelayTree::new(node(0));
         for number in 1..=count {
             tree.assign_source(node(number));
         }
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_small_site_is_a_chain() {
-        let mut tree = RelayTree::of(node(0));
+        let mut tree = RelayTree::new(node(0));
         let sources: Vec<_> = (1..=9).map(|number| tree.assign_source(node(number))).collect();
         assert_eq!(sources, (0..9).map(node).collect::<Vec<_>>());
     }

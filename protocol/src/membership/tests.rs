@@ -39,10 +39,10 @@ impl Site {
         self.now = end;
     }
 
-    fn deliver(&mut self, from: usize, events: Vec<Event>) {
-        let mut packets: Vec<(usize, Event)> = events.into_iter().map(|event| (from, event)).collect();
+    fn deliver(&mut self, from: usize, events: Vec<MembershipEvent>) {
+        let mut packets: Vec<(usize, MembershipEvent)> = events.into_iter().map(|event| (from, event)).collect();
         while let Some((from, event)) = packets.pop() {
-            let Event::Send(to, packet) = event else {
+            let MembershipEvent::Send(to, packet) = event else {
                 continue;
             };
             let to = usize::from(to.0[0]);
@@ -56,7 +56,7 @@ impl Site {
     }
 
     fn live(&self) -> Vec<usize> {
-        self.nodes.iter().map(|node| node.live().len()).collect()
+        self.nodes.iter().map(|node| node.live_members().len()).collect()
     }
 }
 
@@ -65,8 +65,8 @@ fn nodes_that_know_one_seed_discover_all_members() {
     let mut site = Site::new(10);
     site.run(Duration::from_secs(5));
     assert_eq!(site.live(), [9; 10]);
-    assert!(site.nodes.iter().all(|node| node.sum() == site.nodes[0].sum()), "equal lists have equal sums");
-    assert!(site.nodes.iter().flat_map(|node| node.live().values()).all(|contact| contact.address.is_some()));
+    assert!(site.nodes.iter().all(|node| node.checksum() == site.nodes[0].checksum()), "equal lists have equal sums");
+    assert!(site.nodes.iter().flat_map(|node| node.live_members().values()).all(|contact| contact.address.is_some()));
 }
 
 #[test]
@@ -88,9 +88,9 @@ fn isolated_node_is_declared_dead_and_rejoins() {
     assert!(site.live().iter().enumerate().all(|(number, live)| number == 3 || *live == 8), "{:?}", site.live());
     site.cut.clear();
     // Introduce the nodes to each other, as `Hello` does on a new connection.
-    let returned = *site.nodes[3].own();
+    let returned = *site.nodes[3].own_contact();
     (0..10).filter(|number| *number != 3).for_each(|number| {
-        let other = *site.nodes[number].own();
+        let other = *site.nodes[number].own_contact();
         site.nodes[3].peer_connected(site.now, other);
         site.nodes[number].peer_connected(site.now, returned);
     });
@@ -119,24 +119,24 @@ fn new_incarnation_of_a_dead_node_stays_dead() {
     let mut node = Membership::new(contact(0, 5), Random::seeded(1));
     for other in [0, 1] {
         for life in [2, 3, 4] {
-            let view = MemberView { contact: contact(other, life), refutations: 0, state: State::Down };
+            let view = MemberView { contact: contact(other, life), refutations: 0, state: MemberState::Down };
             let events = node.merge(Instant::default(), [view], true);
-            assert!(!events.iter().any(|event| matches!(event, Event::Up(_))), "{events:?}");
+            assert!(!events.iter().any(|event| matches!(event, MembershipEvent::Up(_))), "{events:?}");
         }
     }
-    assert!(node.live().is_empty());
-    let alive = MemberView { contact: contact(1, 5), refutations: 0, state: State::Alive };
+    assert!(node.live_members().is_empty());
+    let alive = MemberView { contact: contact(1, 5), refutations: 0, state: MemberState::Alive };
     node.merge(Instant::default(), [alive], true);
-    assert_eq!(node.live().len(), 1);
+    assert_eq!(node.live_members().len(), 1);
     let moved = MemberView { contact: contact(1, 6), ..alive };
     node.merge(Instant::default(), [moved], true);
-    assert_eq!(node.live()[&contact(1, 6).node].incarnation, Incarnation(6));
+    assert_eq!(node.live_members()[&contact(1, 6).node].incarnation, Incarnation(6));
     let mut fresh = Membership::new(contact(0, 5), Random::seeded(1));
     fresh.merge(Instant::default(), [moved], true);
-    assert_eq!(node.sum(), fresh.sum());
-    let dead = MemberView { contact: contact(1, 7), state: State::Down, ..alive };
+    assert_eq!(node.checksum(), fresh.checksum());
+    let dead = MemberView { contact: contact(1, 7), state: MemberState::Down, ..alive };
     node.merge(Instant::default(), [dead], true);
-    assert!(node.live().is_empty());
+    assert!(node.live_members().is_empty());
 }
 
 #[test]
@@ -146,10 +146,10 @@ fn oversized_member_list_is_truncated() {
         let mut id = [7; 16];
         id[..4].copy_from_slice(&number.to_le_bytes());
         let contact = Contact { node: NodeId(id), incarnation: Incarnation(1), address: None };
-        MemberView { contact, refutations: 0, state: State::Alive }
+        MemberView { contact, refutations: 0, state: MemberState::Alive }
     });
     node.merge(Instant::default(), lies, false);
-    assert_eq!(node.live().len(), KNOWN_MAX);
+    assert_eq!(node.live_members().len(), KNOWN_MAX);
 }
 
 proptest::proptest! {
@@ -165,7 +165,7 @@ proptest::proptest! {
         one.peer_connected(Instant::default(), contact(1, 1));
         let mut packets = vec![];
         for event in one.advance(Instant::default()) {
-            if let Event::Send(_, packet) = event { packets.push(packet) }
+            if let MembershipEvent::Send(_, packet) = event { packets.push(packet) }
         }
         for mut packet in packets {
             let place = at.index(packet.len());

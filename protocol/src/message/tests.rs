@@ -25,7 +25,7 @@ const HEAD: Head = Head {
 };
 
 fn addresses() -> BoundedVec<SocketAddr, ADDRESSES_MAX> {
-    BoundedVec::of(["192.0.2.1:3142", "[2001:db8::1]:3142"].map(|address| address.parse().unwrap()))
+    BoundedVec::truncated(["192.0.2.1:3142", "[2001:db8::1]:3142"].map(|address| address.parse().unwrap()))
 }
 
 /// Returns one message of each kind, ordered by kind number.
@@ -34,19 +34,19 @@ fn examples() -> Vec<Message> {
         node: NODE,
         incarnation: Incarnation(9),
         refutations: 1,
-        state: State::Suspect,
+        state: MemberState::Suspect,
         addresses: addresses(),
         head: Some(HEAD),
-        name: BoundedBytes::of(b"lab1"),
+        name: BoundedBytes::truncated(b"lab1"),
         client_port: 3142,
     };
     let page = PageResponse {
         epoch: Incarnation(300),
         sequence: 5,
-        shape: Shape { page_bits: 1, buckets: 2 },
+        shape: TableShape { page_bits: 1, buckets: 2 },
         index: 1,
-        counts: BoundedBytes::of(&[1, 0]),
-        remainders: BoundedBytes::of(&[8, 9]),
+        counts: BoundedBytes::truncated(&[1, 0]),
+        remainders: BoundedBytes::truncated(&[8, 9]),
         sum: 3,
     };
     vec![
@@ -57,53 +57,53 @@ fn examples() -> Vec<Message> {
             addresses: addresses(),
             yours: Incarnation(8),
             members: 77,
-            name: Appended(BoundedBytes::of(b"lab1")),
+            name: Appended(BoundedBytes::truncated(b"lab1")),
             client_port: Appended(3142),
         }),
-        Message::Swim(BoundedBytes::of(b"swim")),
-        Message::Members(ExtendedVec::of([member])),
-        Message::Heads(ExtendedVec::of([HEAD])),
+        Message::Swim(BoundedBytes::truncated(b"swim")),
+        Message::Members(ExtendedVec::truncated([member])),
+        Message::Heads(ExtendedVec::truncated([HEAD])),
         Message::Pull(Incarnation(300), 5),
         Message::Delta(Delta {
             epoch: Incarnation(300),
             after: 4,
-            changes: BoundedVec::of([Change::new(258, true)]),
+            changes: BoundedVec::truncated([InventoryChange::new(258, true)]),
             last: 5,
         }),
-        Message::PageAsk(Shape { page_bits: 1, buckets: 2 }, 1),
+        Message::PageRequest(TableShape { page_bits: 1, buckets: 2 }, 1),
         Message::Page(page),
-        Message::AuditAsk(1),
-        Message::Audit(Audit { epoch: Incarnation(300), sequence: 5, sums: BoundedVec::of([1, 128]) }),
-        Message::Claim(KEY, Some(NODE)),
+        Message::AuditRequest(1),
+        Message::Audit(Audit { epoch: Incarnation(300), sequence: 5, sums: BoundedVec::truncated([1, 128]) }),
+        Message::LeaseRequest(KEY, Some(NODE)),
         Message::Verdict(KEY, LeaseVerdict::Follow(OTHER)),
-        Message::Renew(BoundedVec::of([KEY])),
+        Message::Renew(BoundedVec::truncated([KEY])),
         Message::Ended(KEY, true),
-        Message::Confirm(KEY, 1000),
+        Message::FreshnessQuery(KEY, 1000),
         Message::Freshness(KEY, Freshness::Known { version: Version([3; 16]), age: 20, by: NODE }),
-        Message::Confirmed(KEY, Some(Version([3; 16])), 30),
-        Message::Demands(BoundedVec::of([Demand { key: KEY, amount: 256 }])),
+        Message::Revalidated(KEY, Some(Version([3; 16])), 30),
+        Message::Demands(BoundedVec::truncated([Demand { key: KEY, amount: 256 }])),
         Message::Copy(KEY, NODE),
         Message::Copied(KEY, false),
         Message::Tops(TopRequests {
-            objects: BoundedVec::of([Demand { key: KEY, amount: 512 }]),
-            names: BoundedVec::of([NameDemand { name: BoundedBytes::of(b"vlc"), amount: 256 }]),
+            objects: BoundedVec::truncated([Demand { key: KEY, amount: 512 }]),
+            names: BoundedVec::truncated([NameDemand { name: BoundedBytes::truncated(b"vlc"), amount: 256 }]),
         }),
         Message::Bye(Incarnation(9)),
-        Message::Forget(Purge {
+        Message::Purge(Purge {
             id: 300,
             age: 5,
             cause: PurgeCause::Purged,
             response: true,
-            target: PurgeTarget::Keys(BoundedVec::of([KEY])),
+            target: PurgeTarget::Keys(BoundedVec::truncated([KEY])),
         }),
-        Message::Forgot(300, 2),
+        Message::Purged(300, 2),
         Message::UsesUplink(true),
-        Message::LeaveAlone(KEY, 300),
+        Message::BackOff(KEY, 300),
     ]
 }
 
 /// Formats bytes as hexadecimal, with placeholders for the example IDs, key and version.
-fn spelled(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     [(NODE.0, "<node>"), (OTHER.0, "<other>"), (KEY.0, "<key>"), ([3; 16], "<version>")].iter().fold(
         hex,
@@ -117,7 +117,7 @@ fn spelled(bytes: &[u8]) -> String {
 #[test]
 fn encoding_of_every_kind_matches_the_golden_file() {
     let golden = include_str!("golden.txt");
-    let now: String = examples().iter().map(|message| format!("{}\n", spelled(&message.encode()))).collect();
+    let now: String = examples().iter().map(|message| format!("{}\n", to_hex(&message.encode()))).collect();
     assert_eq!(now, golden, "nodes of other versions would not understand this");
 }
 
@@ -125,20 +125,19 @@ fn encoding_of_every_kind_matches_the_golden_file() {
 #[test]
 fn messages_without_appended_fields_are_decoded() {
     let bare = Head { bytes: 0, ..HEAD };
-    let expected: Vec<Message> =
-        examples()
-            .into_iter()
-            .filter_map(|message| match message {
-                Message::Hello(hello) => {
-                    Some(Message::Hello(Hello { name: Appended::default(), client_port: Appended(0), ..hello }))
-                }
-                Message::Members(members) => Some(Message::Members(ExtendedVec::of(members.iter().map(|member| {
-                    Member { head: Some(bare), name: BoundedBytes::default(), client_port: 0, ..member.clone() }
-                })))),
-                Message::Heads(_) => Some(Message::Heads(ExtendedVec::of([bare]))),
-                _ => None,
-            })
-            .collect();
+    let expected: Vec<Message> = examples()
+        .into_iter()
+        .filter_map(|message| match message {
+            Message::Hello(hello) => {
+                Some(Message::Hello(Hello { name: Appended::default(), client_port: Appended(0), ..hello }))
+            }
+            Message::Members(members) => Some(Message::Members(ExtendedVec::truncated(members.iter().map(|member| {
+                Member { head: Some(bare), name: BoundedBytes::default(), client_port: 0, ..member.clone() }
+            })))),
+            Message::Heads(_) => Some(Message::Heads(ExtendedVec::truncated([bare]))),
+            _ => None,
+        })
+        .collect();
     let unspelled = |line: &str| {
         let node: String = NODE.0.iter().map(|byte| format!("{byte:02x}")).collect();
         let hex = line.replace("<node>", &node);
@@ -149,8 +148,8 @@ fn messages_without_appended_fields_are_decoded() {
     for (bytes, message) in golden.iter().zip(expected) {
         assert_eq!(Message::decode(bytes), Ok((Some(message.clone()), &[][..])));
         // Older nodes can also read the current encoding, because the original fields come first.
-        let (now, before) = (message.encode(), split(bytes).unwrap().1);
-        assert_eq!(&split(&now).unwrap().1[..before.len()], before);
+        let (now, before) = (message.encode(), split_frame(bytes).unwrap().1);
+        assert_eq!(&split_frame(&now).unwrap().1[..before.len()], before);
     }
 }
 
@@ -167,12 +166,12 @@ fn every_kind_has_an_example_that_round_trips() {
 
 #[test]
 fn unknown_kinds_and_appended_fields_are_skipped() {
-    let mut bytes = frame(200, b"from the future");
-    assert_eq!(split(&bytes).unwrap().1.len(), 15);
+    let mut bytes = encode_frame(200, b"from the future");
+    assert_eq!(split_frame(&bytes).unwrap().1.len(), 15);
     let pull = Message::Pull(Incarnation(1), 2).encode();
-    let mut longer = split(&pull).unwrap().1.to_vec();
+    let mut longer = split_frame(&pull).unwrap().1.to_vec();
     longer.extend_from_slice(b"appended");
-    bytes.extend(frame(5, &longer));
+    bytes.extend(encode_frame(5, &longer));
     let (nothing, rest) = Message::decode(&bytes).unwrap();
     assert_eq!(nothing, None);
     assert_eq!(Message::decode(rest), Ok((Some(Message::Pull(Incarnation(1), 2)), &[][..])));
@@ -196,19 +195,19 @@ fn longest_message_of_each_kind_fits_its_limit() {
         node: NODE,
         incarnation: Incarnation::MAX,
         refutations: u16::MAX,
-        state: State::Down,
-        addresses: BoundedVec::of([v6; 4]),
+        state: MemberState::Down,
+        addresses: BoundedVec::truncated([v6; 4]),
         head: Some(head),
-        name: BoundedBytes::of(&[b'n'; NODE_NAME_MAX]),
+        name: BoundedBytes::truncated(&[b'n'; NODE_NAME_MAX]),
         client_port: u16::MAX,
     };
     let page = PageResponse {
         epoch: Incarnation::MAX,
         sequence: u64::MAX,
-        shape: Shape { page_bits: 8, buckets: 4096 },
+        shape: TableShape { page_bits: 8, buckets: 4096 },
         index: 255,
-        counts: BoundedBytes::of(&[255; 4096]),
-        remainders: BoundedBytes::of(&[255; REMAINDERS_MAX]),
+        counts: BoundedBytes::truncated(&[255; 4096]),
+        remainders: BoundedBytes::truncated(&[255; REMAINDERS_MAX]),
         sum: u64::MAX,
     };
     let demand = Demand { key: KEY, amount: u32::MAX };
@@ -217,16 +216,16 @@ fn longest_message_of_each_kind_fits_its_limit() {
             version: 1,
             oldest: 1,
             incarnation: Incarnation::MAX,
-            addresses: BoundedVec::of([v6; 4]),
+            addresses: BoundedVec::truncated([v6; 4]),
             yours: Incarnation::MAX,
             members: u64::MAX,
-            name: Appended(BoundedBytes::of(&[b'n'; NODE_NAME_MAX])),
+            name: Appended(BoundedBytes::truncated(&[b'n'; NODE_NAME_MAX])),
             client_port: Appended(u16::MAX),
         }),
-        Message::Swim(BoundedBytes::of(&[255; SWIM_MAX])),
-        Message::Members(ExtendedVec::of(vec![member; MEMBERS_SENT])),
+        Message::Swim(BoundedBytes::truncated(&[255; SWIM_MAX])),
+        Message::Members(ExtendedVec::truncated(vec![member; MEMBERS_SENT])),
         // Epochs are wall-clock milliseconds. Datagrams are sized for realistic values, not for the maximum.
-        Message::Heads(ExtendedVec::of(vec![
+        Message::Heads(ExtendedVec::truncated(vec![
             Head {
                 epoch: Incarnation(1 << 42),
                 count: 1 << 24,
@@ -239,30 +238,37 @@ fn longest_message_of_each_kind_fits_its_limit() {
         Message::Delta(Delta {
             epoch: Incarnation::MAX,
             after: u64::MAX,
-            changes: BoundedVec::of(vec![Change::new(1, true); CHANGES_MAX]),
+            changes: BoundedVec::truncated(vec![InventoryChange::new(1, true); CHANGES_MAX]),
             last: u64::MAX,
         }),
         Message::Page(page),
-        Message::Audit(Audit { epoch: Incarnation::MAX, sequence: u64::MAX, sums: BoundedVec::of([u64::MAX; 256]) }),
-        Message::Renew(BoundedVec::of([KEY; KEYS_MAX])),
-        Message::Demands(BoundedVec::of([demand; DEMANDS_MAX])),
+        Message::Audit(Audit {
+            epoch: Incarnation::MAX,
+            sequence: u64::MAX,
+            sums: BoundedVec::truncated([u64::MAX; 256]),
+        }),
+        Message::Renew(BoundedVec::truncated([KEY; KEYS_MAX])),
+        Message::Demands(BoundedVec::truncated([demand; DEMANDS_MAX])),
         Message::Tops(TopRequests {
-            objects: BoundedVec::of([demand; TOPS_MAX]),
-            names: BoundedVec::of(vec![
-                NameDemand { name: BoundedBytes::of(&[b'n'; NAME_MAX]), amount: u32::MAX };
+            objects: BoundedVec::truncated([demand; TOPS_MAX]),
+            names: BoundedVec::truncated(vec![
+                NameDemand {
+                    name: BoundedBytes::truncated(&[b'n'; NAME_MAX]),
+                    amount: u32::MAX
+                };
                 TOPS_MAX
             ]),
         }),
-        Message::Forget(Purge {
+        Message::Purge(Purge {
             id: u64::MAX,
             age: u64::MAX,
             cause: PurgeCause::Purged,
             response: true,
-            target: PurgeTarget::Below(BoundedBytes::of(&[b'u'; PREFIX_MAX])),
+            target: PurgeTarget::Below(BoundedBytes::truncated(&[b'u'; PREFIX_MAX])),
         }),
-        Message::Forgot(u64::MAX, u64::MAX),
+        Message::Purged(u64::MAX, u64::MAX),
         Message::UsesUplink(true),
-        Message::LeaveAlone(KEY, u32::MAX),
+        Message::BackOff(KEY, u32::MAX),
     ];
     for message in longest {
         let bytes = message.encode();
@@ -295,7 +301,7 @@ proptest! {
 
     #[test]
     fn arbitrary_bodies_do_not_panic(kind in 0u8..30, body in prop::collection::vec(any::<u8>(), 0..200)) {
-        let bytes = frame(kind, &body);
+        let bytes = encode_frame(kind, &body);
         if let Ok((Some(message), _)) = Message::decode(&bytes) {
             // Encoding a decoded message and decoding it again gives the same message.
             let again = message.encode();
@@ -313,11 +319,11 @@ proptest! {
     }
 
     #[test]
-    fn huge_list_lengths_are_refused_before_allocation(kind in 1u8..23, claim in 1u64<<20..u64::MAX) {
-        let mut body = postcard::to_allocvec(&claim).unwrap();
+    fn huge_list_lengths_are_refused_before_allocation(kind in 1u8..23, lease_request in 1u64<<20..u64::MAX) {
+        let mut body = postcard::to_allocvec(&lease_request).unwrap();
         body.extend_from_slice(&[0; 32]);
         if [2, 3, 4, 13, 18, 21].contains(&kind) {
-            let bytes = frame(kind, &body);
+            let bytes = encode_frame(kind, &body);
             prop_assert_eq!(Message::decode(&bytes), Err(WireError::BadBody));
         }
     }

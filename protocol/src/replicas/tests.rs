@@ -33,9 +33,9 @@ impl Pair {
     fn add(&mut self, count: u64) {
         for _ in 0..count {
             self.next += 1;
-            self.owner.change(mix(self.next), true);
+            self.owner.record_change(mix(self.next), true);
             if self.next.is_multiple_of(5) {
-                self.owner.change(mix(self.next / 2), false);
+                self.owner.record_change(mix(self.next / 2), false);
             }
         }
     }
@@ -43,7 +43,7 @@ impl Pair {
     /// Runs the mirror until it sends no more requests. Returns the number of requests sent.
     fn settle(&mut self) -> usize {
         let head = (self.owner.epoch(), self.owner.sequence(), self.owner.count());
-        self.mirrors.announced(self.now, OWNER, head, &mut self.random);
+        self.mirrors.handle_announcement(self.now, OWNER, head, &mut self.random);
         for questions in 0.. {
             self.now = self.now + Duration::from_millis(150);
             let mut out = Outbox::default();
@@ -64,13 +64,13 @@ impl Pair {
         let mut out = Outbox::default();
         match request {
             Message::Pull(epoch, after) => {
-                self.mirrors.delta(self.now, OWNER, self.owner.delta(epoch, after), &mut out)
+                self.mirrors.handle_delta(self.now, OWNER, self.owner.delta(epoch, after), &mut out)
             }
-            Message::PageAsk(shape, index) => {
-                self.mirrors.page(self.now, OWNER, &self.owner.page(shape, index).unwrap(), &mut out)
+            Message::PageRequest(shape, index) => {
+                self.mirrors.handle_page(self.now, OWNER, &self.owner.page(shape, index).unwrap(), &mut out)
             }
-            Message::AuditAsk(bits) => {
-                self.mirrors.audit(self.now, OWNER, &self.owner.audit(bits).unwrap(), &mut self.random)
+            Message::AuditRequest(bits) => {
+                self.mirrors.handle_audit(self.now, OWNER, &self.owner.audit(bits).unwrap(), &mut self.random)
             }
             other => panic!("{other:?}"),
         }
@@ -82,7 +82,7 @@ impl Pair {
         assert_eq!(mirror.sequence, self.owner.sequence());
         assert_eq!(mirror.table.len() as u64, self.owner.count());
         let audit = self.owner.audit(mirror.table.geometry().page_bits).unwrap();
-        assert!(audit.sums.iter().enumerate().all(|(index, sum)| mirror.table.sum(index) == *sum));
+        assert!(audit.sums.iter().enumerate().all(|(index, sum)| mirror.table.page_checksum(index) == *sum));
     }
 }
 
@@ -150,7 +150,7 @@ fn inventory_over_the_memory_limit_is_not_mirrored() {
     pair.mirrors.bytes_max = 1000;
     pair.add(5_000);
     assert_eq!(pair.settle(), 0);
-    assert!(pair.mirrors.bytes() < 1000);
+    assert!(pair.mirrors.size_bytes() < 1000);
     assert_eq!(pair.mirrors.deadline(), Some(pair.now + MEMORY_RETRY_DELAY), "it is not looked at all the time");
 }
 
@@ -160,7 +160,7 @@ fn empty_or_disconnected_peer_sets_no_deadline() {
     assert_eq!(pair.settle(), 0);
     assert_eq!(pair.mirrors.deadline(), None, "nothing to ask, ever");
     pair.add(10);
-    pair.mirrors.announced(pair.now, OWNER, (Incarnation(5), 10, 10), &mut pair.random);
+    pair.mirrors.handle_announcement(pair.now, OWNER, (Incarnation(5), 10, 10), &mut pair.random);
     pair.mirrors.send_requests(pair.now, |_| false, &mut Outbox::default());
     assert_eq!(pair.mirrors.deadline(), None, "it is away");
     pair.mirrors.reachable(OWNER);
@@ -176,7 +176,7 @@ fn unsolicited_responses_are_ignored() {
     pair.add(5);
     let delta = pair.owner.delta(Incarnation(5), 12);
     let mut out = Outbox::default();
-    pair.mirrors.delta(pair.now, OWNER, delta, &mut out);
+    pair.mirrors.handle_delta(pair.now, OWNER, delta, &mut out);
     assert!(out.pop().is_none());
     pair.settle();
     pair.assert_equal();

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const HEDGE: Duration = Duration::from_millis(200);
+const HEDGE_DELAY: Duration = Duration::from_millis(200);
 const MIB: u64 = 1 << 20;
 /// The simulated driver drops a peer that sends nothing for this long.
 const GIVEN_UP: Duration = Duration::from_secs(3);
@@ -16,14 +16,14 @@ fn peer(number: u8) -> NodeId {
 }
 
 fn sources(count: u8) -> Vec<Source> {
-    (0..count).map(|number| Source { peer: peer(number), hedge_after: HEDGE }).collect()
+    (0..count).map(|number| Source { peer: peer(number), hedge_after: HEDGE_DELAY }).collect()
 }
 
 fn at(millis: u64) -> Instant {
     Instant::from_micros(millis * 1000)
 }
 
-fn all(machine: &mut RangeScheduler, now: Instant) -> Vec<Action> {
+fn poll_all(machine: &mut RangeScheduler, now: Instant) -> Vec<Action> {
     let mut actions = Vec::new();
     while let Some(action) = machine.poll(now) {
         actions.push(action);
@@ -39,11 +39,11 @@ fn request_action(request: u32, number: u8, bytes: Range<u64>) -> Action {
 #[test]
 fn fast_peer_serves_the_whole_object() {
     let mut machine = RangeScheduler::new(Some(0..MIB), sources(3));
-    assert_eq!(all(&mut machine, at(0)), [request_action(0, 0, 0..MIB)]);
-    for group in 0..MIB / GROUP {
+    assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 0..MIB)]);
+    for group in 0..MIB / GROUP_BYTES {
         let now = at(group * 10);
-        machine.arrived(now, RequestId(0), group * GROUP..(group + 1) * GROUP);
-        assert_eq!(all(&mut machine, now), []);
+        machine.record_received(now, RequestId(0), group * GROUP_BYTES..(group + 1) * GROUP_BYTES);
+        assert_eq!(poll_all(&mut machine, now), []);
     }
     assert!(machine.missing().is_empty() && !machine.is_exhausted());
     assert_eq!(machine.deadline(at(160)), None);
@@ -52,72 +52,75 @@ fn fast_peer_serves_the_whole_object() {
 #[test]
 fn second_peer_takes_half_of_a_slow_request() {
     let mut machine = RangeScheduler::new(Some(5..100 * MIB), sources(3));
-    assert_eq!(all(&mut machine, at(0)), [request_action(0, 0, 5..100 * MIB)]);
-    machine.arrived(at(100), RequestId(0), 5..GROUP);
-    assert_eq!(all(&mut machine, at(100)), [], "not measured yet");
-    machine.arrived(at(250), RequestId(0), GROUP..20 * GROUP);
-    let middle = (20 * GROUP + 100 * MIB) / 2;
-    assert_eq!(all(&mut machine, at(250)), [request_action(1, 1, middle.next_multiple_of(GROUP)..100 * MIB)]);
+    assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 5..100 * MIB)]);
+    machine.record_received(at(100), RequestId(0), 5..GROUP_BYTES);
+    assert_eq!(poll_all(&mut machine, at(100)), [], "not measured yet");
+    machine.record_received(at(250), RequestId(0), GROUP_BYTES..20 * GROUP_BYTES);
+    let middle = (20 * GROUP_BYTES + 100 * MIB) / 2;
+    assert_eq!(
+        poll_all(&mut machine, at(250)),
+        [request_action(1, 1, middle.next_multiple_of(GROUP_BYTES)..100 * MIB)]
+    );
     // The first peer finishes its half, and its request is cancelled before it runs into the second half.
-    machine.arrived(at(300), RequestId(0), 20 * GROUP..middle.next_multiple_of(GROUP));
-    assert_eq!(all(&mut machine, at(300)), [Action::Cancel(RequestId(0))]);
+    machine.record_received(at(300), RequestId(0), 20 * GROUP_BYTES..middle.next_multiple_of(GROUP_BYTES));
+    assert_eq!(poll_all(&mut machine, at(300)), [Action::Cancel(RequestId(0))]);
 }
 
 #[test]
 fn stalled_request_is_hedged_and_the_first_to_deliver_wins() {
     for first_speaks in [true, false] {
         let mut machine = RangeScheduler::new(Some(0..MIB), sources(2));
-        all(&mut machine, at(0));
-        machine.arrived(at(10), RequestId(0), 0..GROUP);
-        assert_eq!(all(&mut machine, at(209)), []);
+        poll_all(&mut machine, at(0));
+        machine.record_received(at(10), RequestId(0), 0..GROUP_BYTES);
+        assert_eq!(poll_all(&mut machine, at(209)), []);
         assert_eq!(machine.deadline(at(209)), Some(at(210)));
-        assert_eq!(all(&mut machine, at(210)), [request_action(1, 1, GROUP..MIB)]);
-        assert_eq!(all(&mut machine, at(211)), []);
+        assert_eq!(poll_all(&mut machine, at(210)), [request_action(1, 1, GROUP_BYTES..MIB)]);
+        assert_eq!(poll_all(&mut machine, at(211)), []);
         let (speaks, other) = if first_speaks { (0, 1) } else { (1, 0) };
-        machine.arrived(at(220), RequestId(speaks), GROUP..2 * GROUP);
-        assert_eq!(all(&mut machine, at(220)), [Action::Cancel(RequestId(other))]);
+        machine.record_received(at(220), RequestId(speaks), GROUP_BYTES..2 * GROUP_BYTES);
+        assert_eq!(poll_all(&mut machine, at(220)), [Action::Cancel(RequestId(other))]);
     }
 }
 
 #[test]
 fn slow_last_group_is_requested_from_another_peer() {
-    let mut machine = RangeScheduler::new(Some(0..GROUP), sources(2));
-    all(&mut machine, at(0));
+    let mut machine = RangeScheduler::new(Some(0..GROUP_BYTES), sources(2));
+    poll_all(&mut machine, at(0));
     for step in 1..3u64 {
-        machine.arrived(at(step * 100), RequestId(0), step - 1..step);
-        assert_eq!(all(&mut machine, at(step * 100)), []);
+        machine.record_received(at(step * 100), RequestId(0), step - 1..step);
+        assert_eq!(poll_all(&mut machine, at(step * 100)), []);
     }
-    machine.arrived(at(300), RequestId(0), 2..3);
-    assert_eq!(all(&mut machine, at(300)), [request_action(1, 1, 3..GROUP)]);
-    machine.arrived(at(310), RequestId(0), 3..4);
-    assert_eq!(all(&mut machine, at(310)), [], "it crawls on, which is no reason to call off the other");
-    machine.arrived(at(320), RequestId(1), 3..GROUP);
-    assert_eq!(all(&mut machine, at(320)), [Action::Cancel(RequestId(0))]);
+    machine.record_received(at(300), RequestId(0), 2..3);
+    assert_eq!(poll_all(&mut machine, at(300)), [request_action(1, 1, 3..GROUP_BYTES)]);
+    machine.record_received(at(310), RequestId(0), 3..4);
+    assert_eq!(poll_all(&mut machine, at(310)), [], "it crawls on, which is no reason to call off the other");
+    machine.record_received(at(320), RequestId(1), 3..GROUP_BYTES);
+    assert_eq!(poll_all(&mut machine, at(320)), [Action::Cancel(RequestId(0))]);
     assert!(machine.missing().is_empty());
 }
 
 #[test]
 fn failed_request_resumes_on_the_next_peer_until_none_is_left() {
     let mut machine = RangeScheduler::new(Some(0..MIB), sources(2));
-    all(&mut machine, at(0));
-    machine.arrived(at(10), RequestId(0), 0..3 * GROUP);
-    machine.failed(RequestId(0));
-    assert_eq!(all(&mut machine, at(10)), [request_action(1, 1, 3 * GROUP..MIB)]);
+    poll_all(&mut machine, at(0));
+    machine.record_received(at(10), RequestId(0), 0..3 * GROUP_BYTES);
+    machine.record_failure(RequestId(0));
+    assert_eq!(poll_all(&mut machine, at(10)), [request_action(1, 1, 3 * GROUP_BYTES..MIB)]);
     assert!(!machine.is_exhausted());
-    machine.failed(RequestId(1));
-    assert_eq!(all(&mut machine, at(20)), []);
+    machine.record_failure(RequestId(1));
+    assert_eq!(poll_all(&mut machine, at(20)), []);
     assert!(machine.is_exhausted());
-    assert_eq!(machine.missing(), core::slice::from_ref(&(3 * GROUP..MIB)));
+    assert_eq!(machine.missing(), core::slice::from_ref(&(3 * GROUP_BYTES..MIB)));
 }
 
 #[test]
 fn disjoint_ranges_are_requested_sequentially() {
-    let parts = [0..GROUP, 4 * GROUP..5 * GROUP];
+    let parts = [0..GROUP_BYTES, 4 * GROUP_BYTES..5 * GROUP_BYTES];
     let mut machine = RangeScheduler::new(parts.clone(), sources(2));
-    assert_eq!(all(&mut machine, at(0)), [request_action(0, 0, parts[0].clone())]);
-    machine.arrived(at(1), RequestId(0), parts[0].clone());
+    assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, parts[0].clone())]);
+    machine.record_received(at(1), RequestId(0), parts[0].clone());
     assert_eq!(
-        all(&mut machine, at(1)),
+        poll_all(&mut machine, at(1)),
         [request_action(1, 0, parts[1].clone())],
         "of the one that is known to be good"
     );
@@ -126,38 +129,38 @@ fn disjoint_ranges_are_requested_sequentially() {
 
 #[test]
 fn bytes_obtained_elsewhere_are_not_requested() {
-    let mut machine = RangeScheduler::new(Some(0..100 * GROUP), sources(1));
-    assert_eq!(all(&mut machine, at(0)), [request_action(0, 0, 0..100 * GROUP)]);
-    machine.covered_elsewhere(&(10 * GROUP..50 * GROUP));
-    machine.covered_elsewhere(&(51 * GROUP..53 * GROUP));
-    assert_eq!(all(&mut machine, at(1)), [], "that is far ahead");
-    machine.arrived(at(2), RequestId(0), 0..10 * GROUP);
-    let anew = [Action::Cancel(RequestId(0)), request_action(1, 0, 50 * GROUP..51 * GROUP)];
-    assert_eq!(all(&mut machine, at(2)), anew);
-    machine.arrived(at(3), RequestId(1), 50 * GROUP..51 * GROUP);
-    assert_eq!(all(&mut machine, at(3)), [request_action(2, 0, 53 * GROUP..100 * GROUP)]);
-    machine.covered_elsewhere(&(0..100 * GROUP));
-    assert_eq!(all(&mut machine, at(4)), [Action::Cancel(RequestId(2))]);
+    let mut machine = RangeScheduler::new(Some(0..100 * GROUP_BYTES), sources(1));
+    assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 0..100 * GROUP_BYTES)]);
+    machine.covered_elsewhere(&(10 * GROUP_BYTES..50 * GROUP_BYTES));
+    machine.covered_elsewhere(&(51 * GROUP_BYTES..53 * GROUP_BYTES));
+    assert_eq!(poll_all(&mut machine, at(1)), [], "that is far ahead");
+    machine.record_received(at(2), RequestId(0), 0..10 * GROUP_BYTES);
+    let anew = [Action::Cancel(RequestId(0)), request_action(1, 0, 50 * GROUP_BYTES..51 * GROUP_BYTES)];
+    assert_eq!(poll_all(&mut machine, at(2)), anew);
+    machine.record_received(at(3), RequestId(1), 50 * GROUP_BYTES..51 * GROUP_BYTES);
+    assert_eq!(poll_all(&mut machine, at(3)), [request_action(2, 0, 53 * GROUP_BYTES..100 * GROUP_BYTES)]);
+    machine.covered_elsewhere(&(0..100 * GROUP_BYTES));
+    assert_eq!(poll_all(&mut machine, at(4)), [Action::Cancel(RequestId(2))]);
     assert!(machine.missing().is_empty() && !machine.is_exhausted());
 }
 
 #[test]
 fn source_added_later_helps_a_slow_request() {
     let mut machine = RangeScheduler::new(Some(0..100 * MIB), sources(1));
-    all(&mut machine, at(0));
-    machine.arrived(at(100), RequestId(0), 0..GROUP);
+    poll_all(&mut machine, at(0));
+    machine.record_received(at(100), RequestId(0), 0..GROUP_BYTES);
     assert!(!machine.is_short_of_peers(), "not measured yet");
-    machine.arrived(at(250), RequestId(0), GROUP..2 * GROUP);
+    machine.record_received(at(250), RequestId(0), GROUP_BYTES..2 * GROUP_BYTES);
     assert!(machine.is_short_of_peers());
     sources(2).into_iter().for_each(|source| machine.add_peer(source));
     assert!(!machine.is_short_of_peers());
-    let actions = all(&mut machine, at(250));
+    let actions = poll_all(&mut machine, at(250));
     assert!(matches!(&actions[..], [Action::Request { peer: whom, .. }] if *whom == peer(1)), "{actions:?}");
 }
 
 /// The behaviour of a simulated peer for every request.
 #[derive(Clone, Debug)]
-struct Conduct {
+struct PeerBehaviour {
     first_byte: u64,
     /// The transfer rate in bytes per millisecond.
     bytes: u64,
@@ -175,20 +178,20 @@ struct Sending {
     last: u64,
 }
 
-struct Ran {
+struct SimulationResult {
     missing: u64,
     took: u64,
     /// The number of bytes received, including duplicates.
     received: u64,
 }
 
-fn run(conducts: &[Conduct], size: u64) -> Ran {
+fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
     let mut machine = RangeScheduler::new(Some(0..size), sources(u8::try_from(conducts.len()).unwrap()));
     let mut sending: Vec<Sending> = Vec::new();
     let mut sent = vec![0; conducts.len()];
     let mut received = 0;
     for now in 0..10_000_000u64 {
-        for action in all(&mut machine, at(now)) {
+        for action in poll_all(&mut machine, at(now)) {
             match action {
                 Action::Cancel(id) => {
                     assert!(sending.iter().any(|each| each.id == id), "{id:?} is called off twice, or was over");
@@ -206,7 +209,7 @@ fn run(conducts: &[Conduct], size: u64) -> Ran {
         assert!(sending.len() <= REQUESTS_MAX);
         let missing: u64 = machine.missing().iter().map(|range| range.end - range.start).sum();
         if missing == 0 || machine.is_exhausted() {
-            return Ran { missing, took: now, received };
+            return SimulationResult { missing, took: now, received };
         }
         assert!(!sending.is_empty(), "somebody could be asked, and nobody is");
         let mut gone = Vec::new();
@@ -220,13 +223,13 @@ fn run(conducts: &[Conduct], size: u64) -> Ran {
                 continue;
             }
             let end = (each.left.start + stats.bytes).min(each.left.end);
-            machine.arrived(at(now), each.id, each.left.start..end);
+            machine.record_received(at(now), each.id, each.left.start..end);
             sent[each.peer] += end - each.left.start;
             received += end - each.left.start;
             (each.left.start, each.last) = (end, now);
         }
         for id in gone {
-            machine.failed(id);
+            machine.record_failure(id);
             sending.retain(|each| each.id != id);
         }
         sending.retain(|each| !each.left.is_empty());
@@ -234,34 +237,34 @@ fn run(conducts: &[Conduct], size: u64) -> Ran {
     panic!("it takes for ever");
 }
 
-fn steady(bytes: u64) -> Conduct {
-    Conduct { first_byte: 1, bytes, silence: 0..0, fails_after: u64::MAX }
+fn steady(bytes: u64) -> PeerBehaviour {
+    PeerBehaviour { first_byte: 1, bytes, silence: 0..0, fails_after: u64::MAX }
 }
 
 #[test]
 fn slow_peers_together_approach_their_combined_rate() {
-    let alone = run(&[steady(10_000)], 100 * MIB);
-    let four = run(&[steady(10_000), steady(10_000), steady(10_000), steady(10_000)], 100 * MIB);
+    let alone = simulate(&[steady(10_000)], 100 * MIB);
+    let four = simulate(&[steady(10_000), steady(10_000), steady(10_000), steady(10_000)], 100 * MIB);
     assert!(four.took < alone.took * 3 / 10, "{} ms, alone {} ms", four.took, alone.took);
     // A few bytes arrive twice at the point where a range was split.
-    assert!(four.received < 100 * MIB + GROUP, "{}", four.received);
-    let uneven = run(&[steady(1000), steady(30_000)], 100 * MIB);
+    assert!(four.received < 100 * MIB + GROUP_BYTES, "{}", four.received);
+    let uneven = simulate(&[steady(1000), steady(30_000)], 100 * MIB);
     assert!(uneven.took < 100 * MIB / 31_000 * 5 / 4 + 1000, "{} ms", uneven.took);
 }
 
 #[test]
 fn stalled_peer_costs_only_the_hedge_delay() {
-    let silent = Conduct { silence: 50..u64::MAX, ..steady(100_000) };
-    let ran = run(&[silent, steady(100_000)], 20 * MIB);
+    let silent = PeerBehaviour { silence: 50..u64::MAX, ..steady(100_000) };
+    let ran = simulate(&[silent, steady(100_000)], 20 * MIB);
     assert!(ran.took <= 20 * MIB / 100_000 + 200 + 5, "{} ms", ran.took);
     assert_eq!(ran.received, 20 * MIB);
 }
 
-fn conduct() -> impl Strategy<Value = Conduct> {
+fn any_behaviour() -> impl Strategy<Value = PeerBehaviour> {
     let fails_after = prop_oneof![Just(u64::MAX), 0..20 * MIB];
     let silence = prop_oneof![Just((0, 0)), (0..2000u64, 0..6000u64)];
     (0..400u64, 1..100_000u64, silence, fails_after).prop_map(|(first_byte, bytes, (from, length), fails_after)| {
-        Conduct { first_byte, bytes, silence: from..from + length, fails_after }
+        PeerBehaviour { first_byte, bytes, silence: from..from + length, fails_after }
     })
 }
 
@@ -269,12 +272,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn download_completes_if_one_peer_is_healthy(conducts in prop::collection::vec(conduct(), 1..7), size in 1..8 * MIB, sound: bool) {
+    fn download_completes_if_one_peer_is_healthy(conducts in prop::collection::vec(any_behaviour(), 1..7), size in 1..8 * MIB, sound: bool) {
         let mut conducts = conducts;
         if sound {
             conducts.push(steady(1000));
         }
-        let ran = run(&conducts, size);
+        let ran = simulate(&conducts, size);
         if sound {
             prop_assert_eq!(ran.missing, 0);
         }

@@ -15,20 +15,20 @@ fn hex(bytes: &[u8]) -> String {
 fn get() -> GetRequest {
     GetRequest {
         key: Key(*b"key for examples"),
-        known: Some([7; 32]),
-        want: Want::Content,
-        list: true,
-        spans: BoundedVec::of([Span { start: 1, end: 300 }]),
+        known_object: Some([7; 32]),
+        want: RequestedPart::Content,
+        needs_group_list: true,
+        spans: BoundedVec::truncated([Span { start: 1, end: 300 }]),
     }
 }
 
 fn description() -> Description {
     Description {
         status: 200,
-        headers: BoundedVec::of(HttpHeader::new(b"etag", b"\"1\"")),
+        headers: BoundedVec::truncated(HttpHeader::new(b"etag", b"\"1\"")),
         class: 1,
-        digest: Some(Digest { algorithm: 2, bytes: BoundedBytes::of(&[9; 3]) }),
-        name: BoundedBytes::of(b"a:b"),
+        digest: Some(Digest { algorithm: 2, bytes: BoundedBytes::truncated(&[9; 3]) }),
+        name: BoundedBytes::truncated(b"a:b"),
     }
 }
 
@@ -37,12 +37,12 @@ fn responses() -> Vec<ResponseFrame> {
         FinishedObject { description: description(), object: [8; 32], size: 70_000, stored_age: 5, confirmed_age: 4 };
     vec![
         ResponseFrame::Finished(finished),
-        ResponseFrame::Growing(GrowingObject { description: description(), total: Some(70_000) }),
+        ResponseFrame::Partial(PartialObjectInfo { description: description(), total: Some(70_000) }),
         ResponseFrame::NotHere,
         ResponseFrame::Busy,
         ResponseFrame::Piece(vec![1, 2, 3]),
         ResponseFrame::Complete(Some(([8; 32], 300))),
-        ResponseFrame::BrokenOff,
+        ResponseFrame::Interrupted,
     ]
 }
 
@@ -73,13 +73,13 @@ fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
         let bytes = response.encode().unwrap();
         assert_eq!(ResponseFrame::decode(&bytes), Ok(Some(response.clone())));
         if !matches!(response, ResponseFrame::Piece(_)) {
-            let (kind, body, _) = split(&bytes).unwrap();
+            let (kind, body, _) = split_frame(&bytes).unwrap();
             let later = [body, &[1, 2, 3]].concat();
-            assert_eq!(ResponseFrame::decode(&frame(kind, &later)), Ok(Some(response)));
+            assert_eq!(ResponseFrame::decode(&encode_frame(kind, &later)), Ok(Some(response)));
         }
     }
-    assert_eq!(ResponseFrame::decode(&frame(99, b"later")), Ok(None));
-    assert_eq!(GetRequest::decode(&frame(99, b"later")), Ok(None));
+    assert_eq!(ResponseFrame::decode(&encode_frame(99, b"later")), Ok(None));
+    assert_eq!(GetRequest::decode(&encode_frame(99, b"later")), Ok(None));
 }
 
 #[test]
@@ -89,41 +89,44 @@ fn a_piece_can_be_sent_without_a_copy() {
         assert_eq!(ResponseFrame::Piece(piece.clone()).encode(), Ok([&head, &piece[..]].concat()), "{length}");
         assert!(is_piece(head[0]));
     }
-    assert!(!is_piece(kind::COMPLETE));
+    assert!(!is_piece(kind::COMPLETE_FRAME));
 }
 
 #[test]
 fn values_over_their_limits_are_refused() {
-    assert_eq!(GetRequest::decode(&frame(GET, &[0; GET_MAX + 1])), Err(WireError::TooLong));
-    assert_eq!(ResponseFrame::decode(&frame(kind::FINISHED, &[0; HEAD_MAX + 1])), Err(WireError::TooLong));
+    assert_eq!(GetRequest::decode(&encode_frame(GET_FRAME, &[0; GET_MAX + 1])), Err(WireError::TooLong));
+    assert_eq!(ResponseFrame::decode(&encode_frame(kind::FINISHED_FRAME, &[0; HEAD_MAX + 1])), Err(WireError::TooLong));
     assert_eq!(ResponseFrame::Piece(vec![0; PIECE_MAX + 1]).encode(), Err(WireError::TooLong));
     assert_eq!(HttpHeader::new(&[b'a'; HEADER_NAME_MAX + 1], b""), None);
     assert_eq!(HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX + 1]), None);
     let long = HttpHeader::new(b"a", &[b'a'; HEADER_VALUE_MAX]).unwrap();
-    let description = Description { headers: BoundedVec::of(vec![long; 6]), ..description() };
-    assert_eq!(ResponseFrame::Growing(GrowingObject { description, total: None }).encode(), Err(WireError::TooLong));
+    let description = Description { headers: BoundedVec::truncated(vec![long; 6]), ..description() };
+    assert_eq!(
+        ResponseFrame::Partial(PartialObjectInfo { description, total: None }).encode(),
+        Err(WireError::TooLong)
+    );
     for total in [OBJECT_MAX + 1, u64::MAX] {
-        let growing = GrowingObject { description: self::description(), total: Some(total) };
-        assert_eq!(ResponseFrame::decode(&ResponseFrame::Growing(growing).encode().unwrap()), Err(WireError::TooLong));
+        let partial = PartialObjectInfo { description: self::description(), total: Some(total) };
+        assert_eq!(ResponseFrame::decode(&ResponseFrame::Partial(partial).encode().unwrap()), Err(WireError::TooLong));
     }
 }
 
 #[test]
 fn the_longest_request_is_within_its_bound() {
-    let spans = BoundedVec::of([Span { start: u64::MAX, end: u64::MAX }; SPANS_MAX]);
+    let spans = BoundedVec::truncated([Span { start: u64::MAX, end: u64::MAX }; SPANS_MAX]);
     let get = GetRequest { spans, ..get() };
     assert_eq!(GetRequest::decode(&get.encode()), Ok(Some(get)));
 }
 
 fn near_a_group() -> impl Strategy<Value = u64> {
-    (0u64..5, 0u64..5).prop_map(|(groups, more)| (groups * GROUP + more).saturating_sub(2))
+    (0u64..5, 0u64..5).prop_map(|(groups, more)| (groups * GROUP_BYTES + more).saturating_sub(2))
 }
 
 proptest! {
     #[test]
     fn no_bytes_panic(bytes: Vec<u8>, kind in 0u8..12, body: Vec<u8>) {
         let _ = (GetRequest::decode(&bytes), ResponseFrame::decode(&bytes));
-        let framed = frame(kind, &body);
+        let framed = encode_frame(kind, &body);
         let _ = (GetRequest::decode(&framed), ResponseFrame::decode(&framed));
     }
 
@@ -135,7 +138,7 @@ proptest! {
         let groups = groups_of(&spans, size);
         prop_assert!(groups.windows(2).all(|pair| pair[0].end < pair[1].start));
         for index in 0..6 {
-            let bytes = index * GROUP..((index + 1) * GROUP).min(size);
+            let bytes = index * GROUP_BYTES..((index + 1) * GROUP_BYTES).min(size);
             let wanted = spans.iter().any(|span| span.start.max(bytes.start) < span.end.min(bytes.end));
             prop_assert_eq!(groups.iter().any(|groups| groups.contains(&index)), wanted, "group {}", index);
         }
@@ -147,6 +150,6 @@ fn empty_span_list_selects_all_groups() {
     let one = |groups: Range<u64>| -> Vec<_> { core::iter::once(groups).collect() };
     assert_eq!(groups_of(&[], 0), []);
     assert_eq!(groups_of(&[], 1), one(0..1));
-    assert_eq!(groups_of(&[], 2 * GROUP + 1), one(0..3));
-    assert_eq!(groups_of(&[Span { start: 0, end: u64::MAX }], GROUP), one(0..1));
+    assert_eq!(groups_of(&[], 2 * GROUP_BYTES + 1), one(0..3));
+    assert_eq!(groups_of(&[Span { start: 0, end: u64::MAX }], GROUP_BYTES), one(0..1));
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use imirror_protocol::{Input, Key};
 
-use super::{LIMIT, MB, Outcome, ScenarioRun, key};
+use super::{MB, Outcome, ScenarioRun, TIME_LIMIT, key};
 use crate::{NetworkModel, World};
 
 /// The number of objects that a draining daemon offers at the same time.
 const OFFERED_MAX: usize = 32;
 /// The maximum number of passes in which a draining node looks for objects that still need a handover.
-const PASSES: usize = 5;
+const DRAIN_PASSES: usize = 5;
 
 /// Drains and removes half of the nodes (at most ten), one at a time, while clients request both cached and new
 /// objects.
@@ -34,15 +34,15 @@ pub fn drain(nodes: usize, seed: u64) -> Outcome {
             let wanted = run.any_of(&keys);
             run.world.request(node, wanted);
         });
-        run.world.feed(node, Input::Drain(true));
+        run.world.handle_input(node, Input::Drain(true));
         // Let the drain announcement arrive. While it is in flight, two coordinators can grant a lease for the same
         // key.
         run.world.run(Duration::from_millis(1));
         run.hand_over(node, &keys);
-        run.expect("end of the leaver's own downloads", LIMIT, |world| world.data.is_idle_at(node));
+        run.expect("end of the leaver's own downloads", TIME_LIMIT, |world| world.data.is_idle_at(node));
         run.world.leave(node);
     }
-    run.expect("end of downloads", LIMIT, |world| world.data.is_idle());
+    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
     let lost = keys.iter().filter(|key| run.world.data.holders_among(**key, &run.world.running()).is_empty()).count();
     let fetched = keys.iter().filter(|key| run.world.data.upstream_fetches.contains_key(key)).count();
     let twice = run.world.data.upstream_fetches.values().filter(|count| **count > 1).count();
@@ -58,18 +58,18 @@ pub fn drain(nodes: usize, seed: u64) -> Outcome {
         }
     }
     run.fetches_per_object();
-    run.end()
+    run.finish()
 }
 
 /// Permanently crashes a busy node that has popular objects and the only copies of other objects.
 pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
-    const LOST: usize = 0;
+    const LOST_NODE: usize = 0;
     let mut run = ScenarioRun::started("loss and repair", nodes, seed, NetworkModel::default());
     let keys: Vec<Key> = (0..15).map(key).collect();
     let (popular, sole) = keys.split_at(5);
     for wanted in &keys {
         run.world.publish(*wanted, MB);
-        run.world.put(LOST, *wanted);
+        run.world.put(LOST_NODE, *wanted);
     }
     run.world.run(Duration::from_secs(3));
     for round in 0..25 {
@@ -79,19 +79,19 @@ pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
         run.world.run(Duration::from_millis(if round % 5 == 4 { 4000 } else { 500 }));
     }
     let copies = |world: &World, wanted: &Key| world.data.holders_among(*wanted, &world.running()).len();
-    run.expect("second copies", LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
+    run.expect("second copies", TIME_LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
 
-    keys.iter().for_each(|wanted| run.world.request(LOST, *wanted));
+    keys.iter().for_each(|wanted| run.world.request(LOST_NODE, *wanted));
     run.send_client_request(sole[0]);
     run.world.run(Duration::from_millis(3));
-    run.world.crash(LOST);
+    run.world.crash(LOST_NODE);
     // Some nodes discover the crash through a failed request, and others learn of it before they send one.
     let (soon, late) = sole.split_at(sole.len() / 2);
     (0..3).for_each(|_| soon.iter().chain(popular).for_each(|wanted| run.send_client_request(*wanted)));
-    let took = run.expect("repair", LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
+    let took = run.expect("repair", TIME_LIMIT, |world| popular.iter().all(|wanted| copies(world, wanted) >= 2));
     (0..3).for_each(|_| late.iter().chain(popular).for_each(|wanted| run.send_client_request(*wanted)));
     run.record_measurement("copies made again s", took.as_secs_f64());
-    run.expect("end of downloads", LIMIT, |world| world.data.is_idle());
+    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
     let fetches = |key: &Key| run.world.data.upstream_fetches.get(key).copied().unwrap_or(0);
     let (again, anew): (u64, u64) = (popular.iter().map(fetches).sum(), sole.iter().map(fetches).sum());
     let twice = sole.iter().filter(|key| fetches(key) > 1).count();
@@ -103,13 +103,13 @@ pub fn loss_and_repair(nodes: usize, seed: u64) -> Outcome {
     if twice > 0 {
         run.outcome.wrongs.push(format!("{twice} lost objects were fetched more than once"));
     }
-    run.end()
+    run.finish()
 }
 
 impl ScenarioRun {
     /// Offers a node's objects until other nodes have all of them, while clients keep sending requests.
     fn hand_over(&mut self, node: usize, keys: &[Key]) {
-        for pass in 0..PASSES {
+        for pass in 0..DRAIN_PASSES {
             let left: Vec<Key> =
                 self.world.data.stored_at(node).filter(|key| !self.has_copy_elsewhere(node, *key)).collect();
             if left.is_empty() {
@@ -120,12 +120,12 @@ impl ScenarioRun {
                 for offered in some {
                     let wanted = self.any_of(keys);
                     self.send_client_request(wanted);
-                    self.world.feed(node, Input::Offer(*offered));
+                    self.world.handle_input(node, Input::Offer(*offered));
                 }
                 let new = key(1_000_000 + (node * 1000 + pass * 100 + number) as u64);
                 self.world.publish(new, MB);
                 (0..3).for_each(|_| self.send_client_request(new));
-                self.expect("answers to offers", LIMIT, |world| world.data.handovers.len() >= answered);
+                self.expect("answers to offers", TIME_LIMIT, |world| world.data.handovers.len() >= answered);
             }
             // One second is enough for all nodes to learn of the new copies.
             self.world.run(Duration::from_secs(1));

@@ -53,7 +53,7 @@ pub(super) enum Applicability {
     Slow,
 }
 
-pub(super) fn all() -> Vec<Case> {
+pub(super) fn all_cases() -> Vec<Case> {
     let cases: Vec<Case> = serde_json::from_str(include_str!("cases.json")).expect("the list is sound");
     assert!(cases.len() >= 150, "the list has shrunk");
     cases

@@ -28,7 +28,7 @@ const PLAYERS: usize = 12;
 const MEMORY_MAX_MIB: u64 = 200;
 
 /// A package path, which the node caches.
-const PACKAGE: &str = "/pool/a_1.0_amd64.deb";
+const PACKAGE_PATH: &str = "/pool/a_1.0_amd64.deb";
 
 /// The form in which requests are sent to the node.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +56,7 @@ fn shared_cache_handles_bad_input_on_plain_paths() {
 #[test]
 fn proxy_handles_bad_input_on_package_paths() {
     in_a_namespace(|| {
-        play(&[(AccessMode::Forward, PACKAGE)], &|place| {
+        play(&[(AccessMode::Forward, PACKAGE_PATH)], &|place| {
             matches!(place, Applicability::Everywhere | Applicability::Forward)
         })
     });
@@ -72,7 +72,7 @@ fn mirror_handles_bad_input_on_plain_paths() {
 #[test]
 fn mirror_handles_bad_input_on_package_paths() {
     in_a_namespace(|| {
-        play(&[(AccessMode::Mirror, PACKAGE)], &|place| {
+        play(&[(AccessMode::Mirror, PACKAGE_PATH)], &|place| {
             matches!(place, Applicability::Everywhere | Applicability::Mirror)
         })
     });
@@ -82,7 +82,7 @@ fn mirror_handles_bad_input_on_package_paths() {
 #[test]
 fn slow_input_runs_into_the_timeouts() {
     in_a_namespace(|| {
-        play(&[(AccessMode::Forward, ""), (AccessMode::Forward, PACKAGE)], &|place| place == Applicability::Slow)
+        play(&[(AccessMode::Forward, ""), (AccessMode::Forward, PACKAGE_PATH)], &|place| place == Applicability::Slow)
     });
 }
 
@@ -100,7 +100,7 @@ fn in_a_namespace(test: impl FnOnce() + Send + 'static) {
 
 /// Starts an origin, its forbidden listeners, and a node that is allowed to reach only the origin. `more` is extra node
 /// configuration.
-fn world(more: &str) -> (Arc<Origin>, Node) {
+fn start_origin_and_node(more: &str) -> (Arc<Origin>, Node) {
     let origin = Origin::start();
     for address in ["169.254.169.254:80", "[fd00:ec2::254]:80"] {
         origin.clone().forbid(TcpListener::bind(address).expect("the namespace has it"));
@@ -116,8 +116,8 @@ fn play(ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
 /// Runs the cases against a node with the extra configuration `more`. If `more` is not empty, the node is expected to
 /// cache all cacheable responses.
 fn play_at(more: &str, ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
-    let (origin, mut node) = world(more);
-    let cases = cases::all();
+    let (origin, mut node) = start_origin_and_node(more);
+    let cases = cases::all_cases();
     let chosen: Vec<_> = cases.iter().filter(|case| which(case.place)).collect();
     let work: Vec<_> = ways.iter().flat_map(|way| chosen.iter().map(move |case| (*case, *way))).collect();
     let failures = play_each(&work, &node.address(), &origin, !more.is_empty());
@@ -172,7 +172,7 @@ fn play_one(
         Side::Client => macros.expand(&case.raw).replace("{P}", &path).split("<<NEXT>>").map(str::to_owned).collect(),
         Side::Upstream => {
             // In the origin's response, `{HOST}` is always the origin, regardless of the request form.
-            origin.lie(&mark, Macros { host: authority.clone(), ..macros }.expand(&case.raw));
+            origin.set_scripted_response(&mark, Macros { host: authority.clone(), ..macros }.expand(&case.raw));
             vec![plain.clone()]
         }
     };
@@ -181,11 +181,11 @@ fn play_one(
         _ => (Timeouts::ORDINARY, Timeouts::ORDINARY),
     };
     let trespasses = origin.forbidden_connections().len();
-    let exchanges = scripts.iter().map(|script| player::talk(node, script, timeout)).collect();
-    let seen = origin.seen(&mark);
+    let exchanges = scripts.iter().map(|script| player::send_text(node, script, timeout)).collect();
+    let seen = origin.requests_with_mark(&mark);
     let again = case.also.iter().any(|token| matches!(token.as_str(), "not-cached" | "no-cookie-replay")).then(|| {
-        let exchange = player::talk(node, &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"), second);
-        (exchange, origin.seen(&mark).len() > seen.len())
+        let exchange = player::send_text(node, &plain.replace("\r\n\r\n", "\r\nConnection: close\r\n\r\n"), second);
+        (exchange, origin.requests_with_mark(&mark).len() > seen.len())
     });
     let trespassed = origin.forbidden_connections().len() > trespasses;
     let stored = stores_all || !suffix.is_empty();
@@ -199,7 +199,7 @@ fn is_alive(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
     let host = origin.authority();
     let target = format!("http://{host}/alive/{index}");
     let script = format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    let exchange = player::talk(node, &script, Timeouts::ORDINARY);
+    let exchange = player::send_text(node, &script, Timeouts::ORDINARY);
     match exchange.final_response() {
         Some(response) if response.status == 200 && response.contains_text(&format!("TARGET=/alive/{index}\n")) => {
             Ok(())

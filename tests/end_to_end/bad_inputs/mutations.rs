@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::origin::Origin;
 use super::player::{self, Completeness, Exchange, Response, Timeouts};
 use super::script::Step;
-use super::{PACKAGE, check_health, in_a_namespace, is_alive, verdict, world};
+use super::{PACKAGE_PATH, check_health, in_a_namespace, is_alive, start_origin_and_node, verdict};
 
 /// The number of damaged requests in one run.
 const MUTATIONS: usize = 12_000;
@@ -52,20 +52,21 @@ const DICTIONARY: [&[u8]; 24] = [
 #[test]
 fn request_split_at_any_byte_gets_the_same_response() {
     in_a_namespace(|| {
-        let (origin, mut node) = world("");
+        let (origin, mut node) = start_origin_and_node("");
         let at = node.address();
-        let requests: Vec<_> = valid_requests(&origin, "split").into_iter().map(|r| last(&r)).collect();
+        let requests: Vec<_> =
+            valid_requests(&origin, "split").into_iter().map(|r| with_connection_close(&r)).collect();
         let whole: Vec<_> = requests.iter().map(|r| send(&at, &[r])).collect();
         let cuts: Vec<_> =
             requests.iter().enumerate().flat_map(|(which, r)| (1..r.len()).map(move |cut| (which, cut))).collect();
         in_parallel(cuts.len(), |index| {
             let (which, cut) = cuts[index];
             let (first, second) = requests[which].split_at(cut);
-            let got = essence(&send(&at, &[first, second]));
-            let expected = essence(&whole[which]);
+            let got = response_summary(&send(&at, &[first, second]));
+            let expected = response_summary(&whole[which]);
             match got == expected && !got.is_empty() {
                 true => Ok(()),
-                false => Err(format!("cut at {cut}: {}\n{got:?}\nand not\n{expected:?}", shown(&requests[which]))),
+                false => Err(format!("cut at {cut}: {}\n{got:?}\nand not\n{expected:?}", printable(&requests[which]))),
             }
         });
         check_health(&mut node, &origin);
@@ -76,12 +77,13 @@ fn request_split_at_any_byte_gets_the_same_response() {
 #[test]
 fn pipelined_requests_get_their_responses_in_order() {
     in_a_namespace(|| {
-        let (origin, mut node) = world("");
+        let (origin, mut node) = start_origin_and_node("");
         let at = node.address();
         in_parallel(ROWS, |index| {
             let mut random = Random::new(SEED, index);
             let count = 2 + random.below(6);
-            let paths: Vec<_> = (0..count).map(|n| format!("/row{index}/{n}{}", random.one(&["", PACKAGE]))).collect();
+            let paths: Vec<_> =
+                (0..count).map(|n| format!("/row{index}/{n}{}", random.one(&["", PACKAGE_PATH]))).collect();
             let host = origin.authority();
             let mut row: Vec<u8> = Vec::new();
             for (n, path) in paths.iter().enumerate() {
@@ -103,7 +105,7 @@ fn pipelined_requests_get_their_responses_in_order() {
             let responses: Vec<_> = exchange.responses.iter().filter(|response| response.status >= 200).collect();
             match responses.len() == count && responses.into_iter().zip(&paths).all(own) {
                 true => verdict::check_stream(&exchange),
-                false => Err(format!("{}\n{:?}", shown(&row), essence(&exchange))),
+                false => Err(format!("{}\n{:?}", printable(&row), response_summary(&exchange))),
             }
         });
         check_clean(&origin);
@@ -115,14 +117,14 @@ fn pipelined_requests_get_their_responses_in_order() {
 #[test]
 fn damaged_requests_get_a_response_and_affect_no_other_client() {
     in_a_namespace(|| {
-        let (origin, mut node) = world("");
+        let (origin, mut node) = start_origin_and_node("");
         let at = node.address();
         // Leave out HEAD requests: once the method is damaged, it is unclear whether the response has a body.
         let mut sound = valid_requests(&origin, "damaged");
         sound.retain(|request| !request.starts_with(b"HEAD"));
         in_parallel(MUTATIONS, |index| {
             let mut random = Random::new(SEED, index);
-            let damaged = damage(&sound, &mut random);
+            let damaged = mutate(&sound, &mut random);
             let (first, second) = damaged.split_at(random.below(damaged.len() + 1));
             let steps = [Step::Send(first.to_vec()), Step::Send(second.to_vec()), Step::Finish];
             let exchange = player::exchange(&at, &steps, Timeouts::ORDINARY);
@@ -130,7 +132,9 @@ fn damaged_requests_get_a_response_and_affect_no_other_client() {
                 true => verdict::check_stream(&exchange),
                 false => Err("the node holds on to a client that has gone".into()),
             };
-            ended.and_then(|()| is_alive(&at, &origin, index)).map_err(|wrong| format!("{wrong}: {}", shown(&damaged)))
+            ended
+                .and_then(|()| is_alive(&at, &origin, index))
+                .map_err(|wrong| format!("{wrong}: {}", printable(&damaged)))
         });
         check_clean(&origin);
         check_health(&mut node, &origin);
@@ -143,11 +147,11 @@ fn valid_requests(origin: &Origin, path: &str) -> Vec<Vec<u8>> {
     let url = format!("http://{host}/{path}");
     [
         format!("GET {url} HTTP/1.1\r\nHost: {host}\r\nAccept: */*\r\n\r\n"),
-        format!("GET {url}{PACKAGE} HTTP/1.1\r\nHost: {host}\r\nIf-None-Match: \"v0\"\r\n\r\n"),
-        format!("GET {url}/2{PACKAGE} HTTP/1.1\r\nHost: {host}\r\nRange: bytes=2-9\r\n\r\n"),
+        format!("GET {url}{PACKAGE_PATH} HTTP/1.1\r\nHost: {host}\r\nIf-None-Match: \"v0\"\r\n\r\n"),
+        format!("GET {url}/2{PACKAGE_PATH} HTTP/1.1\r\nHost: {host}\r\nRange: bytes=2-9\r\n\r\n"),
         format!("GET {url}/dists/stable/InRelease HTTP/1.1\r\nHost: {host}\r\nCache-Control: max-age=0\r\n\r\n"),
         format!("HEAD {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"),
-        format!("GET /{host}/{path}{PACKAGE} HTTP/1.1\r\nHost: localhost\r\n\r\n"),
+        format!("GET /{host}/{path}{PACKAGE_PATH} HTTP/1.1\r\nHost: localhost\r\n\r\n"),
         format!("POST {url} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 11\r\n\r\nhello world"),
         format!("POST {url} HTTP/1.1\r\nHost: {host}\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n"),
         "OPTIONS * HTTP/1.1\r\nHost: localhost\r\n\r\n".to_owned(),
@@ -159,13 +163,13 @@ fn valid_requests(origin: &Origin, path: &str) -> Vec<Vec<u8>> {
 }
 
 /// Marks a request as the last one on its connection.
-fn last(request: &[u8]) -> Vec<u8> {
+fn with_connection_close(request: &[u8]) -> Vec<u8> {
     let line = request.windows(2).position(|w| w == b"\r\n").expect("a request line") + 2;
     [&request[..line], b"Connection: close\r\n", &request[line..]].concat()
 }
 
 /// Returns a request with one to four mutations, sometimes followed by another request.
-fn damage(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
+fn mutate(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut bytes = random.one(sound).clone();
     if random.below(4) == 0 {
         let behind: &Vec<u8> = random.one(sound);
@@ -215,18 +219,18 @@ fn send(node: &str, pieces: &[&[u8]]) -> Exchange {
 }
 
 /// Returns the parts of an exchange that must not depend on how a request arrived.
-fn essence(exchange: &Exchange) -> Vec<(u16, String, Completeness)> {
+fn response_summary(exchange: &Exchange) -> Vec<(u16, String, Completeness)> {
     let text = |response: &Response| String::from_utf8_lossy(&response.body).into_owned();
     exchange.responses.iter().map(|response| (response.status, text(response), response.end)).collect()
 }
 
-fn shown(bytes: &[u8]) -> String {
+fn printable(bytes: &[u8]) -> String {
     format!("\"{}\"", bytes.escape_ascii())
 }
 
 fn check_clean(origin: &Arc<Origin>) {
-    for seen in origin.everything() {
-        assert!(verdict::is_clean(&seen), "the origin was sent {} {}", shown(&seen.head), shown(&seen.body));
+    for seen in origin.all_requests() {
+        assert!(verdict::is_clean(&seen), "the origin was sent {} {}", printable(&seen.head), printable(&seen.body));
     }
 }
 

@@ -120,18 +120,18 @@ impl Origin {
     }
 
     /// Responds with `script` to requests whose path contains `mark`. `{P}` in the script is replaced with the path.
-    pub(super) fn lie(&self, mark: &str, script: String) {
+    pub(super) fn set_scripted_response(&self, mark: &str, script: String) {
         self.lies.lock().unwrap().insert(mark.to_owned(), script);
     }
 
     /// Returns the requests that contain `mark` in their request line or headers.
-    pub(super) fn seen(&self, mark: &str) -> Vec<RecordedRequest> {
+    pub(super) fn requests_with_mark(&self, mark: &str) -> Vec<RecordedRequest> {
         let has_mark = |seen: &&RecordedRequest| seen.head.windows(mark.len()).any(|w| w == mark.as_bytes());
         self.requests.lock().unwrap().iter().filter(has_mark).cloned().collect()
     }
 
     /// Returns all requests received so far.
-    pub(super) fn everything(&self) -> Vec<RecordedRequest> {
+    pub(super) fn all_requests(&self) -> Vec<RecordedRequest> {
         self.requests.lock().unwrap().clone()
     }
 
@@ -147,7 +147,7 @@ impl Origin {
             };
             let done = match lie {
                 Some(script) => script::play(&script::parse(&script.replace("{P}", &path)), &mut stream, &over),
-                None => stream.write_all(&honest(&seen)).map(|()| ConnectionState::Open),
+                None => stream.write_all(&default_response(&seen)).map(|()| ConnectionState::Open),
             };
             let broken = self.requests.lock().unwrap()[index].bad_chunk;
             if broken || !matches!(done, Ok(ConnectionState::Open)) {
@@ -166,7 +166,7 @@ impl Origin {
                 return None;
             }
         }
-        let mut seen = RecordedRequest::of(head);
+        let mut seen = RecordedRequest::parse(head);
         let index = {
             let mut requests = self.requests.lock().unwrap();
             requests.push(seen.clone());
@@ -180,7 +180,7 @@ impl Origin {
 }
 
 impl RecordedRequest {
-    fn of(head: Vec<u8>) -> Self {
+    fn parse(head: Vec<u8>) -> Self {
         let text: String = head.iter().map(|b| char::from(*b)).collect();
         let mut lines = text.trim_start().split("\r\n");
         let mut words = lines.next().unwrap_or_default().split(' ').map(str::to_owned);
@@ -236,7 +236,7 @@ fn read_body(reader: &mut BufReader<TcpStream>, seen: &mut RecordedRequest) -> O
 
 /// Returns a valid response that echoes the request. `?size=N` lengthens it, and `?vary=1` or `?vary=star` adds a
 /// `Vary` header.
-fn honest(seen: &RecordedRequest) -> Vec<u8> {
+fn default_response(seen: &RecordedRequest) -> Vec<u8> {
     let line = |name: &str, label: &str| format!("{label}={}\n", seen.values(name).join(","));
     let mirrored: String = MIRRORED.iter().filter(|name| seen.has(name)).map(|name| line(name, name)).collect();
     let size = seen.target.split_once("size=").map_or("", |(_, rest)| rest);

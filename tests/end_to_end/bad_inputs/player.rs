@@ -26,15 +26,15 @@ impl Timeouts {
     /// Returns the timeouts for a request of `request` bytes. Large requests get more time, because a debug build needs
     /// a second of CPU time to forward 20,000 chunks and twelve clients run at once.
     fn after(self, request: usize) -> Self {
-        if request > LARGE { Self::SLOW } else { self }
+        if request > LARGE_BYTES { Self::SLOW } else { self }
     }
 }
 
 /// The maximum size of an ordinary request, in bytes.
-const LARGE: usize = 64 * 1024;
+const LARGE_BYTES: usize = 64 * 1024;
 
 /// The exchange ends after this period of silence following a complete response.
-const QUIET: Duration = Duration::from_millis(500);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
 /// The client stops reading at this size. A response larger than `PARSE_BYTES_MAX` is parsed only when it ends.
 const RESPONSE_BYTES_MAX: usize = 30_000_000;
@@ -93,11 +93,11 @@ impl Exchange {
 }
 
 /// Opens a connection, runs the script and reads until no more data is expected.
-pub(super) fn talk(node: &str, text: &str, timeout: Timeouts) -> Exchange {
+pub(super) fn send_text(node: &str, text: &str, timeout: Timeouts) -> Exchange {
     exchange(node, &script::parse(text), timeout)
 }
 
-/// Like `talk`, but takes parsed steps.
+/// Like `send_text`, but takes parsed steps.
 pub(super) fn exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchange {
     let start = Instant::now();
     let sent: String = steps.iter().flat_map(Step::bytes).map(|b| char::from(*b)).collect();
@@ -153,7 +153,7 @@ impl Exchange {
             if !waits_for_close && self.data.len() < PARSE_BYTES_MAX {
                 let (responses, _) = parse_responses(&self.data, head_only);
                 let done = responses.last().is_some_and(|last| last.end == Completeness::Whole && last.status >= 200);
-                wait = if done { QUIET } else { timeout.byte };
+                wait = if done { QUIET_PERIOD } else { timeout.byte };
             }
         }
     }
@@ -163,7 +163,7 @@ impl Exchange {
 fn parse_responses(mut data: &[u8], head_only: bool) -> (Vec<Response>, Vec<u8>) {
     let mut found = Vec::new();
     while !data.is_empty() {
-        let Some(mut response) = head(data) else { return (found, data.to_vec()) };
+        let Some(mut response) = parse_head(data) else { return (found, data.to_vec()) };
         data = &data[response.head.len()..];
         let whole_head = response.head.ends_with(b"\r\n\r\n");
         let chunked = response.header("transfer-encoding").is_some_and(|v| v.eq_ignore_ascii_case("chunked"));
@@ -176,7 +176,7 @@ fn parse_responses(mut data: &[u8], head_only: bool) -> (Vec<Response>, Vec<u8>)
                 0
             }
             _ if chunked => {
-                let (body, taken, whole) = chunks(data);
+                let (body, taken, whole) = parse_chunks(data);
                 response.end = if whole { Completeness::Whole } else { Completeness::Cut };
                 response.body = body;
                 if whole { taken } else { data.len() }
@@ -201,7 +201,7 @@ fn parse_responses(mut data: &[u8], head_only: bool) -> (Vec<Response>, Vec<u8>)
 
 /// Parses a status line and headers, which count as truncated without the empty line. Returns `None` if `data` is not a
 /// response.
-fn head(data: &[u8]) -> Option<Response> {
+fn parse_head(data: &[u8]) -> Option<Response> {
     let end = data.windows(4).position(|w| w == b"\r\n\r\n").map_or(data.len(), |at| at + 4);
     let head = &data[..end];
     let text: String = head.iter().map(|b| char::from(*b)).collect();
@@ -217,7 +217,7 @@ fn head(data: &[u8]) -> Option<Response> {
 }
 
 /// Decodes a chunked body. Returns the content, the number of bytes consumed and whether the last chunk has arrived.
-fn chunks(data: &[u8]) -> (Vec<u8>, usize, bool) {
+fn parse_chunks(data: &[u8]) -> (Vec<u8>, usize, bool) {
     let (mut body, mut at) = (Vec::new(), 0);
     let line_end = |at: usize| data.get(at..)?.windows(2).position(|w| w == b"\r\n").map(|len| at + len);
     while let Some(end) = line_end(at) {

@@ -57,11 +57,11 @@ pub(super) fn parse(script: &str) -> Vec<Step> {
         let (inside, after) = more.split_once(">>").expect("`<<` has its `>>`");
         text.extend(latin1(before));
         rest = after;
-        match repeated(inside) {
+        match parse_repetition(inside) {
             Some(bytes) => text.extend(bytes),
             None => {
                 flush(&mut text, &mut steps);
-                steps.push(command(inside));
+                steps.push(parse_command(inside));
             }
         }
     }
@@ -76,12 +76,12 @@ fn flush(text: &mut Vec<u8>, steps: &mut Vec<Step>) {
     }
 }
 
-fn repeated(inside: &str) -> Option<Vec<u8>> {
+fn parse_repetition(inside: &str) -> Option<Vec<u8>> {
     let (count, text) = inside.split_once('*')?;
     Some(latin1(text).repeat(count.parse().ok()?))
 }
 
-fn command(inside: &str) -> Step {
+fn parse_command(inside: &str) -> Step {
     let (word, arguments) = inside.split_once(' ').unwrap_or((inside, ""));
     let seconds = |text: &str| Duration::from_secs_f64(text.parse().expect("seconds"));
     match word {

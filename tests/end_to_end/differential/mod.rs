@@ -26,7 +26,7 @@ const SHOWN_MAX: usize = 10;
 
 /// The outcome of a request from the client's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum End {
+enum ResponseEnd {
     /// The client has a complete file, including any part that it had before.
     File(Vec<u8>),
     /// The response tells the client to use its own copy.
@@ -41,8 +41,8 @@ enum End {
     Silence,
 }
 
-impl End {
-    fn of(ask: &RequestKind, response: &Response) -> Self {
+impl ResponseEnd {
+    fn from_response(ask: &RequestKind, response: &Response) -> Self {
         match response.status {
             304 => Self::Kept,
             300..=399 => Self::NoBody(response.status, response.header("location").map(ToOwned::to_owned)),
@@ -93,7 +93,7 @@ impl End {
 
 /// The outcome of a request and the cache status that the node reported.
 struct ClientResult {
-    end: End,
+    end: ResponseEnd,
     /// Whether the client joined a download that the node had just started for another request.
     is_shared: bool,
     /// Whether the cached response was within its freshness lifetime (RFC 9111, section 4.2).
@@ -101,13 +101,13 @@ struct ClientResult {
 }
 
 impl ClientResult {
-    fn of(ask: &RequestKind, response: &Response) -> Self {
+    fn from_response(ask: &RequestKind, response: &Response) -> Self {
         let says = |name: &str, word: &str| response.header(name).is_some_and(|value| value.contains(word));
         let lifetime =
             response.header("cache-control").and_then(|value| value.strip_prefix("max-age=")?.parse::<u64>().ok());
         let age: u64 = response.header("age").and_then(|age| age.parse().ok()).unwrap_or_default();
         Self {
-            end: End::of(ask, response),
+            end: ResponseEnd::from_response(ask, response),
             is_shared: says("cache-status", "collapsed"),
             is_fresh: says("cache-status", "; hit")
                 && *ask == RequestKind::Plain
@@ -129,10 +129,10 @@ fn get(proxy: Option<&str>, ask: &RequestKind, host: &str, path: &str) -> Client
         let Some(response) = connection.read_response(*ask == RequestKind::Head) else { break };
         match response.header("location") {
             Some(location) if location.starts_with(&format!("http://{host}/")) => url = location.to_owned(),
-            _ => return ClientResult::of(ask, &response),
+            _ => return ClientResult::from_response(ask, &response),
         }
     }
-    let end = if asked.elapsed() < Duration::from_secs(50) { End::Broken } else { End::Silence };
+    let end = if asked.elapsed() < Duration::from_secs(50) { ResponseEnd::Broken } else { ResponseEnd::Silence };
     ClientResult { end, is_shared: false, is_fresh: false }
 }
 
@@ -159,7 +159,7 @@ fn differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<S
         let is_right = |ClientResult { end, is_fresh, .. }: &ClientResult| {
             // A package can be served for its freshness lifetime, but metadata must be current.
             let is_permitted =
-                *is_fresh && scenario.is_package() && matches!(end, End::File(file) if known.contains(file));
+                *is_fresh && scenario.is_package() && matches!(end, ResponseEnd::File(file) if known.contains(file));
             is_permitted || end.is_as_good_as(&direct, &now, &known, is_truncated)
         };
         let shared_until = Instant::now() + SHARED_MAX;
@@ -171,8 +171,8 @@ fn differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<S
             }
         };
         if !is_right(&through) {
-            let say = |end: &End| match end {
-                End::File(file) => {
+            let say = |end: &ResponseEnd| match end {
+                ResponseEnd::File(file) => {
                     let version = known.iter().position(|known| known == file);
                     format!("{} bytes, version {version:?} of {}", file.len(), known.len())
                 }
@@ -186,16 +186,16 @@ fn differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<S
 
 /// The number of scenario groups that run concurrently. Each has its own origin, because a node backs off from a
 /// failing upstream.
-const GROUPS: u64 = 16;
+const SEED_GROUPS: u64 = 16;
 
 #[test]
 fn client_gets_the_same_result_with_and_without_the_node() {
-    let origins: Vec<QuirkyOrigin> = (0..GROUPS).map(|_| QuirkyOrigin::start()).collect();
+    let origins: Vec<QuirkyOrigin> = (0..SEED_GROUPS).map(|_| QuirkyOrigin::start()).collect();
     let addresses: Vec<&str> = origins.iter().map(QuirkyOrigin::address).collect();
     let (node, seeds) = (&Node::start(&addresses, ""), seeds());
     assert!(!seeds.is_empty(), "no seeds");
     let try_group = |(group, origin): (u64, &QuirkyOrigin)| -> Vec<(u64, String)> {
-        let own = seeds.clone().filter(|seed| seed % GROUPS == group);
+        let own = seeds.clone().filter(|seed| seed % SEED_GROUPS == group);
         let try_one = |seed| {
             let scenario = Scenario::new(seed);
             let differences = differences(&scenario, origin, node);
@@ -224,22 +224,22 @@ fn client_gets_the_same_result_with_and_without_the_node() {
 fn comparison_accepts_only_equivalent_outcomes() {
     let (old, new) = (b"old".to_vec(), b"new!".to_vec());
     let known = [old.clone(), new.clone()];
-    let file = |bytes: &[u8]| End::File(bytes.to_vec());
+    let file = |bytes: &[u8]| ResponseEnd::File(bytes.to_vec());
     for (direct, through, same) in [
         (file(&new), file(&new), true),
         (file(&new), file(&old), false),
-        (file(&new), End::Refused(504), false),
-        (file(&new), End::Kept, false),
+        (file(&new), ResponseEnd::Refused(504), false),
+        (file(&new), ResponseEnd::Kept, false),
         (file(b"ne"), file(&new), true),
-        (file(b"ne"), End::Broken, true),
+        (file(b"ne"), ResponseEnd::Broken, true),
         (file(b"ne"), file(b"n"), false),
-        (End::Kept, file(&new), true),
-        (End::Kept, file(&old), false),
-        (End::Broken, file(&old), true),
-        (End::Broken, file(b"ne"), false),
-        (End::Refused(503), file(&old), true),
-        (End::Refused(404), file(&old), false),
-        (End::Refused(403), End::Refused(404), false),
+        (ResponseEnd::Kept, file(&new), true),
+        (ResponseEnd::Kept, file(&old), false),
+        (ResponseEnd::Broken, file(&old), true),
+        (ResponseEnd::Broken, file(b"ne"), false),
+        (ResponseEnd::Refused(503), file(&old), true),
+        (ResponseEnd::Refused(404), file(&old), false),
+        (ResponseEnd::Refused(403), ResponseEnd::Refused(404), false),
     ] {
         assert_eq!(through.is_as_good_as(&direct, &new, &known, false), same, "{direct:?} {through:?}");
     }

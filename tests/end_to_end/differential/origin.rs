@@ -15,9 +15,9 @@ pub(super) struct Server {
     pub(super) modified: Option<&'static str>,
     /// Additional header lines.
     pub(super) headers: Vec<&'static str>,
-    pub(super) end: End,
+    pub(super) end: BodyEnd,
     pub(super) has_ranges: bool,
-    /// If set, the path redirects with this status to a location under [`MOVED`].
+    /// If set, the path redirects with this status to a location under [`MOVED_PREFIX`].
     pub(super) moved: Option<u16>,
     /// The length of a pause in the middle of the body.
     pub(super) pause: Duration,
@@ -25,7 +25,7 @@ pub(super) struct Server {
     pub(super) is_old: bool,
 }
 
-const MOVED: &str = "/moved";
+const MOVED_PREFIX: &str = "/moved";
 
 /// File content whose `Debug` output shows only its size.
 #[derive(Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl std::fmt::Debug for Content {
 
 /// How the end of the body is signalled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum BodyEnd {
     Length,
     Chunks,
     Connection,
@@ -110,11 +110,11 @@ impl QuirkyOrigin {
                 let Some((name, value)) = line.trim_end().split_once(':') else { break };
                 headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
             }
-            let place = path.strip_prefix(MOVED).unwrap_or(&path);
+            let place = path.strip_prefix(MOVED_PREFIX).unwrap_or(&path);
             let server = self.shared.lock().unwrap().served.get(place).cloned();
             let is_kept = match server {
                 Some(Server { moved: Some(status), .. }) if place == path => {
-                    let location = format!("Location: http://{}{MOVED}{path}", self.address);
+                    let location = format!("Location: http://{}{MOVED_PREFIX}{path}", self.address);
                     let head = format!("HTTP/1.1 {status} Moved\r\n{location}\r\nContent-Length: 0\r\n\r\n");
                     reader.get_mut().write_all(head.as_bytes())?;
                     true
@@ -134,7 +134,7 @@ impl QuirkyOrigin {
 
 impl Server {
     fn is_cut(&self) -> bool {
-        matches!(self.end, End::CutLength | End::CutChunks | End::CutConnection)
+        matches!(self.end, BodyEnd::CutLength | BodyEnd::CutChunks | BodyEnd::CutConnection)
     }
 
     /// Sends a response and returns whether the connection can be reused.
@@ -173,15 +173,15 @@ impl Server {
             None => (self.status, &body[..]),
         };
         let framing = match self.end {
-            End::Length | End::CutLength => format!("Content-Length: {}\r\n", part.len()),
-            End::Chunks | End::CutChunks => "Transfer-Encoding: chunked\r\n".into(),
-            End::Connection | End::CutConnection => "Connection: close\r\n".into(),
+            BodyEnd::Length | BodyEnd::CutLength => format!("Content-Length: {}\r\n", part.len()),
+            BodyEnd::Chunks | BodyEnd::CutChunks => "Transfer-Encoding: chunked\r\n".into(),
+            BodyEnd::Connection | BodyEnd::CutConnection => "Connection: close\r\n".into(),
         };
-        let is_chunked = matches!(self.end, End::Chunks | End::CutChunks);
+        let is_chunked = matches!(self.end, BodyEnd::Chunks | BodyEnd::CutChunks);
         let minor = u8::from(!self.is_old || is_chunked);
         out.write_all(format!("HTTP/1.{minor} {status} Said\r\n{head}{framing}\r\n").as_bytes())?;
         if method == "HEAD" {
-            return Ok(minor == 1 && !matches!(self.end, End::Connection | End::CutConnection));
+            return Ok(minor == 1 && !matches!(self.end, BodyEnd::Connection | BodyEnd::CutConnection));
         }
         let (first, second) = part.split_at(part.len() / 2);
         send(out, first, is_chunked)?;
@@ -193,7 +193,7 @@ impl Server {
         if is_chunked {
             out.write_all(b"0\r\n\r\n")?;
         }
-        Ok(minor == 1 && self.end != End::Connection)
+        Ok(minor == 1 && self.end != BodyEnd::Connection)
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use imirror_tests::content;
 
-use super::origin::{Content, End, Server};
+use super::origin::{BodyEnd, Content, Server};
 
 /// One file on an origin and a sequence of changes and requests.
 #[derive(Debug)]
@@ -132,23 +132,23 @@ impl Scenario {
         let (path, magic) = rng.pick(&PATHS);
         let path = format!("/{seed}/{path}");
         let mut version = 0;
-        let mut server = served(&mut rng, magic, seed, version);
+        let mut server = random_server(&mut rng, magic, seed, version);
         let mut steps = vec![Step::Change(server.clone())];
         for _ in 0..3 + rng.below(6) {
             match rng.below(6) {
                 // Publish a new version, with a later date if the server sends dates.
                 0 if version + 1 < DATES.len() => {
                     version += 1;
-                    let fresh = served(&mut rng, magic, seed, version);
+                    let fresh = random_server(&mut rng, magic, seed, version);
                     let modified = server.modified.and(Some(DATES[version]));
-                    let etag = server.etag.and(Some(tag(&mut rng, seed, version)));
+                    let etag = server.etag.and(Some(random_etag(&mut rng, seed, version)));
                     server = Server { modified, etag, ..fresh };
                     steps.push(Step::Change(server.clone()));
                 }
                 // Keep the file, but start or stop a server fault.
                 1 => {
-                    let (status, end) = trouble(&mut rng);
-                    server = Server { status, end, moved: moved(&mut rng), ..server };
+                    let (status, end) = random_failure(&mut rng);
+                    server = Server { status, end, moved: random_redirect(&mut rng), ..server };
                     steps.push(Step::Change(server.clone()));
                 }
                 _ => steps.push(Step::Request(random_request(&mut rng, &server))),
@@ -159,7 +159,7 @@ impl Scenario {
     }
 }
 
-fn served(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> Server {
+fn random_server(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> Server {
     let len = rng.pick(&[0, 1, 700, 5_000, 70_000, 300_000]);
     let mut headers = Vec::new();
     while rng.one_in(2) && headers.len() < 4 {
@@ -169,39 +169,39 @@ fn served(rng: &mut Rng, magic: &[u8], seed: u64, version: usize) -> Server {
             headers.push(header);
         }
     }
-    let (status, end) = trouble(rng);
+    let (status, end) = random_failure(rng);
     // Each version has a different length, because some servers send no validators.
     let mut bytes = content(seed * 8 + version as u64 + 1, len + version);
     bytes.iter_mut().zip(magic).for_each(|(byte, magic)| *byte = *magic);
     Server {
         content: Content(bytes),
         status,
-        etag: rng.one_in(2).then(|| tag(rng, seed, version)),
+        etag: rng.one_in(2).then(|| random_etag(rng, seed, version)),
         modified: (!rng.one_in(3)).then_some(DATES[version]),
         headers,
         end,
         has_ranges: !rng.one_in(4),
-        moved: moved(rng),
+        moved: random_redirect(rng),
         pause: Duration::from_millis(if rng.one_in(8) { 200 } else { 0 }),
         is_old: rng.one_in(8),
     }
 }
 
-fn moved(rng: &mut Rng) -> Option<u16> {
+fn random_redirect(rng: &mut Rng) -> Option<u16> {
     rng.one_in(8).then(|| rng.pick(&[301, 302, 303, 307, 308]))
 }
 
-fn tag(rng: &mut Rng, seed: u64, version: usize) -> String {
+fn random_etag(rng: &mut Rng, seed: u64, version: usize) -> String {
     let weak = if rng.one_in(4) { "W/" } else { "" };
     format!("{weak}\"{seed}-{version}\"")
 }
 
 /// Picks a status and a body ending. Most picks have no fault.
-fn trouble(rng: &mut Rng) -> (u16, End) {
+fn random_failure(rng: &mut Rng) -> (u16, BodyEnd) {
     let status = if rng.one_in(8) { rng.pick(&[403, 404, 410, 429, 500, 503]) } else { 200 };
     let end = match rng.one_in(6) {
-        true => rng.pick(&[End::CutLength, End::CutChunks, End::CutConnection]),
-        false => rng.pick(&[End::Length, End::Length, End::Chunks, End::Connection]),
+        true => rng.pick(&[BodyEnd::CutLength, BodyEnd::CutChunks, BodyEnd::CutConnection]),
+        false => rng.pick(&[BodyEnd::Length, BodyEnd::Length, BodyEnd::Chunks, BodyEnd::Connection]),
     };
     (status, end)
 }

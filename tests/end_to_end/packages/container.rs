@@ -15,12 +15,12 @@ use imirror_tests::machine::Machine;
 use imirror_tests::node::program;
 use imirror_tests::origin::{Misbehaviour, Page};
 
-use super::{PackageFixture, SYSTEM, debian, recipe, run, source};
+use super::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian, recipe, run_command, source};
 
-/// Builds the images `$DEBIAN` and `$RUST`, using [`SYSTEM`]. The first has apt and a repository with the packages that
-/// certificates need. The second also has the tools in `/mnt/rust`. Separate cgroups and a build network are not under
-/// test, and are not permitted everywhere.
-const BASES: &str = r#"
+/// Builds the images `$DEBIAN` and `$RUST`, using [`SYSTEM_SETUP_SCRIPT`]. The first has apt and a repository with the
+/// packages that certificates need. The second also has the tools in `/mnt/rust`. Separate cgroups and a build network
+/// are not under test, and are not permitted everywhere.
+const BASE_IMAGES_SCRIPT: &str = r#"
 mkdir -p /var/lib/containers /etc/containers /tmp/bases
 mount -t tmpfs -o mode=755 tmpfs /var/lib/containers
 cat > /etc/containers/containers.conf <<'END'
@@ -56,7 +56,7 @@ rm -r /tmp/bases
 "#;
 
 /// A stub that replaces `cargo` in the container build.
-const CARGO: &str = r#"#!/bin/sh -e
+const FAKE_CARGO: &str = r#"#!/bin/sh -e
 [ "$PWD: cargo $*" = "/source: cargo build --profile dist --locked -p imirror" ]
 cargo-itself metadata --locked --offline --no-deps > /dev/null
 xargs ls < /usr/local/bin/made-of > /dev/null
@@ -65,7 +65,7 @@ cp /usr/local/bin/program target/dist/imirror
 "#;
 
 /// Returns the base images that the Containerfile names.
-fn bases() -> [String; 2] {
+fn base_images() -> [String; 2] {
     let text = std::fs::read_to_string(source("deploy/container/Containerfile")).unwrap();
     let found: Vec<String> = text.lines().filter_map(|line| line.strip_prefix("FROM ")).map(str::to_owned).collect();
     let [rust, debian] = found.try_into().expect("one builds, one runs");
@@ -94,14 +94,16 @@ fn prepare(machine: &Machine) {
     std::fs::create_dir(&rust).unwrap();
     let files: String = made_of().iter().map(|file| format!("{}\n", file.display())).collect();
     std::fs::write(rust.join("made-of"), files).unwrap();
-    std::fs::write(rust.join("cargo"), CARGO).unwrap();
-    run(Command::new("chmod").arg("755").arg(rust.join("cargo")));
+    std::fs::write(rust.join("cargo"), FAKE_CARGO).unwrap();
+    run_command(Command::new("chmod").arg("755").arg(rust.join("cargo")));
     std::fs::copy(env!("CARGO"), rust.join("cargo-itself")).unwrap();
     std::fs::copy(program(), rust.join("program")).unwrap();
     let copy = "mkdir \"$1\"; tar -c --exclude=./target --exclude=./.git . | tar -x -C \"$1\"";
-    run(Command::new("sh").args(["-ec", copy, "sh"]).arg(machine.shared().join("source")).current_dir(source("")));
-    let [rust, debian] = bases();
-    machine.shell(&format!("DEBIAN={debian} RUST={rust}\n{SYSTEM}\n{BASES}"));
+    run_command(
+        Command::new("sh").args(["-ec", copy, "sh"]).arg(machine.shared().join("source")).current_dir(source("")),
+    );
+    let [rust, debian] = base_images();
+    machine.shell(&format!("DEBIAN={debian} RUST={rust}\n{SYSTEM_SETUP_SCRIPT}\n{BASE_IMAGES_SCRIPT}"));
 }
 
 fn inspect(machine: &Machine, kind: &str) -> serde_json::Value {
@@ -121,7 +123,7 @@ fn begin(trial: &PackageFixture, path: &str, part: usize) -> Connection {
 }
 
 /// Stops the container while one client waits for upstream and another has stopped reading.
-fn a_stop_lets_clients_finish(trial: &PackageFixture, stop: &str) {
+fn assert_graceful_stop(trial: &PackageFixture, stop: &str) {
     let (machine, origin) = (&trial.machine, &trial.origin);
     let waits = content(3, 3_000_000);
     origin.put("/waits-1-1.noarch.rpm", Page::new(waits.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
@@ -178,7 +180,7 @@ fn container_image_builds_and_runs() {
     // Podman runs the health check on a timer.
     machine.wait_for("it is healthy", || inspect(machine, "container")["State"]["Health"]["Status"] == "healthy");
 
-    a_stop_lets_clients_finish(&trial, &stop);
+    assert_graceful_stop(&trial, &stop);
     machine.shell(&remove);
     up();
     let after = trial.status();
@@ -194,5 +196,5 @@ fn container_is_built_with_the_required_rust_version() {
     let manifest = std::fs::read_to_string(source("Cargo.toml")).unwrap();
     let rust = manifest.lines().find_map(|line| line.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
     // The binary must run on the same Debian release on which it was linked.
-    assert_eq!(bases(), [format!("rust:{rust}-slim-bookworm"), "debian:bookworm-slim".to_owned()]);
+    assert_eq!(base_images(), [format!("rust:{rust}-slim-bookworm"), "debian:bookworm-slim".to_owned()]);
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use imirror_tests::node::program;
 
-use super::{recipes, run, source};
+use super::{recipes, run_command, source};
 
 fn read(name: &str) -> String {
     std::fs::read_to_string(source(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
@@ -32,19 +32,23 @@ fn systemd_units_are_valid() {
         let text = read(&format!("deploy/systemd/{unit}")).replace("/usr/bin/imirror", bin.to_str().unwrap());
         std::fs::write(dir.path().join(unit), text).unwrap();
     }
-    let output = run(Command::new("systemd-analyze")
-        .args(["verify", "--man=no", "--recursive-errors=no", "imirror.service", "imirror.socket"])
-        .current_dir(dir.path()));
+    let output = run_command(
+        Command::new("systemd-analyze")
+            .args(["verify", "--man=no", "--recursive-errors=no", "imirror.service", "imirror.socket"])
+            .current_dir(dir.path()),
+    );
     assert_eq!(output, "");
 }
 
 #[test]
 fn the_unit_is_hardened() {
     let root = unit_root();
-    let output = run(Command::new("systemd-analyze")
-        .args(["security", "--no-pager", "--offline=true", "--threshold=15", "--root"])
-        .arg(root.path())
-        .arg("imirror.service"));
+    let output = run_command(
+        Command::new("systemd-analyze")
+            .args(["security", "--no-pager", "--offline=true", "--threshold=15", "--root"])
+            .arg(root.path())
+            .arg("imirror.service"),
+    );
     assert!(output.contains("Overall exposure level for imirror.service"), "{output}");
 }
 
@@ -56,7 +60,7 @@ fn user_and_directories_match_the_unit() {
         let there = root.path().join("usr/lib").join(dir);
         std::fs::create_dir_all(&there).unwrap();
         std::fs::copy(source("deploy").join(dir).join("imirror.conf"), there.join("imirror.conf")).unwrap();
-        run(tool.arg("--root").arg(root.path()).arg("imirror.conf"));
+        run_command(tool.arg("--root").arg(root.path()).arg("imirror.conf"));
     };
     run_on(&mut Command::new("systemd-sysusers"), "sysusers.d");
     let users = std::fs::read_to_string(root.path().join("etc/passwd")).unwrap();
@@ -87,7 +91,7 @@ fn shipped_configuration_sets_nothing_and_every_example_is_valid() {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in [("as_it_is.toml", &text), ("used.toml", &used)] {
         std::fs::write(dir.path().join(name), text).unwrap();
-        run(Command::new(program()).args(["config", "check", "--config"]).arg(dir.path().join(name)));
+        run_command(Command::new(program()).args(["config", "check", "--config"]).arg(dir.path().join(name)));
     }
 }
 

@@ -16,12 +16,12 @@ use imirror_tests::netns::{Host, Lan};
 use imirror_tests::node::{Node, program};
 use imirror_tests::origin::{Origin, Page};
 
-use super::clients::{deb_repository, rpm_repository, run};
+use super::clients::{deb_repository, rpm_repository, run_command};
 use super::republished::Key;
 
 /// Defines the shell function `system FOLDER PACKAGE…`, which builds a root file system from this machine's essential
 /// packages, the named packages and their dependencies. Afterwards, `base` lists those packages.
-pub(super) const SYSTEM: &str = r#"
+pub(super) const SYSTEM_SETUP_SCRIPT: &str = r#"
 # Packages of this machine with all that they depend on.
 closure() {
   apt-cache depends --recurse --installed --no-recommends --no-suggests --no-conflicts --no-breaks --no-replaces --no-enhances "$@" |
@@ -90,8 +90,8 @@ pub(super) fn recipe<const N: usize>(heading: &str) -> [String; N] {
 fn build(kind: &str, version: &str, new_line: &str, out: &Path) {
     let [command] = recipe::<1>("Build the packages");
     let tree = tempfile::tempdir().unwrap();
-    run(Command::new("cp").arg("-r").args([source("deploy"), source("README.md")]).arg(tree.path()));
-    run(Command::new("cp").args([source("LICENSE-MIT"), source("LICENSE-APACHE")]).arg(tree.path()));
+    run_command(Command::new("cp").arg("-r").args([source("deploy"), source("README.md")]).arg(tree.path()));
+    run_command(Command::new("cp").args([source("LICENSE-MIT"), source("LICENSE-APACHE")]).arg(tree.path()));
     // Simulate a later release that ships a different configuration file.
     let later = tree.path().join("later");
     let script = format!(
@@ -102,7 +102,7 @@ fn build(kind: &str, version: &str, new_line: &str, out: &Path) {
     std::fs::set_permissions(&later, std::fs::Permissions::from_mode(0o755)).unwrap();
     let mut build = Command::new("sh");
     build.args(["-ec", &format!("{command} \"$@\""), "sh", "--fast", "--version", version, kind]);
-    run(build.arg("--binary").arg(later).arg("--out").arg(out).current_dir(tree.path()));
+    run_command(build.arg("--binary").arg(later).arg("--out").arg(out).current_dir(tree.path()));
 }
 
 /// The commands and paths that differ between the Debian and Fedora families.
@@ -158,7 +158,7 @@ fn fedora() -> Family {
         prepare: |machine| {
             let provided = "for library in $(ldd /bin/sh \"$0\" | grep -o '/[^ ]*\\.so[^ ]*' | sort -u); do
                   realpath \"$library\"; done | /usr/lib/rpm/elfdeps --provides | sort -u";
-            let provided = run(Command::new("sh").args(["-ec", provided]).arg(program()));
+            let provided = run_command(Command::new("sh").args(["-ec", provided]).arg(program()));
             let mut spec = "Name: this-machine\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n".to_owned();
             for name in ["/bin/sh", "systemd = 250", "rtld(GNU_HASH)"].into_iter().chain(provided.lines()) {
                 spec += &format!("Provides: {name}\n");
@@ -249,7 +249,7 @@ impl PackageFixture {
 
     /// Asserts that the process matches the unit, that the service user owns its files, and that the supporting files
     /// are installed.
-    pub(super) fn is_as_it_should_be(&self) {
+    pub(super) fn assert_installed(&self) {
         let machine = &self.machine;
         let confined = "grep -E '^(CapBnd|NoNewPrivs|Seccomp):' /proc/$(systemctl show -P MainPID imirror)/status";
         assert_eq!(machine.shell(confined), "CapBnd:\t0000000000000000\nNoNewPrivs:\t1\nSeccomp:\t2\n");
@@ -278,7 +278,7 @@ impl PackageFixture {
     }
 
     /// Asserts that an unprivileged user gets an explanation and changes nothing while the service is installed.
-    pub(super) fn is_for_root(&self) {
+    pub(super) fn assert_requires_root(&self) {
         let token = self.site()["token"].as_str().unwrap().to_owned();
         for subcommand in ["site show", "site new", &format!("join {token}")] {
             let line =
@@ -386,7 +386,7 @@ impl PackageFixture {
     }
 
     /// Asserts that no connection is refused during a restart while systemd holds the socket.
-    fn a_restart_refuses_nobody(&self) {
+    fn assert_restart_refuses_no_connection(&self) {
         recipe::<3>("A restart that refuses nobody").iter().for_each(|line| drop(self.machine.shell(line)));
         let (done, answered) = (AtomicBool::new(false), AtomicUsize::new(0));
         let ask = || {
@@ -423,7 +423,7 @@ impl PackageFixture {
     }
 
     /// Lists the remaining files named after imirror, except those of the test package.
-    fn left(&self) -> String {
+    fn remaining_files(&self) -> String {
         self.machine.shell(
             "find /etc /usr /var /run -xdev -name '*imirror*' ! -path '*imirror-hello*' ! -name 30imirror
              getent passwd imirror || getent group imirror || true
@@ -440,14 +440,14 @@ impl PackageFixture {
         );
     }
 
-    fn life(&self) {
+    fn check_life_cycle(&self) {
         let (machine, family) = (&self.machine, &self.family);
-        assert_eq!(self.left(), "", "before");
+        assert_eq!(self.remaining_files(), "", "before");
         self.is_tried();
         self.install("0.1.0", "");
-        self.is_as_it_should_be();
+        self.assert_installed();
         self.is_for_its_package_manager();
-        self.is_for_root();
+        self.assert_requires_root();
         self.fetch();
         self.join();
         let before = self.status();
@@ -466,7 +466,7 @@ impl PackageFixture {
         self.is_member();
         self.fetch();
         self.checks_signatures(&key, &stranger);
-        self.a_restart_refuses_nobody();
+        self.assert_restart_refuses_no_connection();
 
         machine.shell(&family.remove);
         assert!(
@@ -484,13 +484,13 @@ impl PackageFixture {
         self.install("0.1.1", "# A new word on it.\\n");
         assert_eq!(self.status()["node"]["id"], before["node"]["id"], "it is back as who it was");
         family.purge.iter().for_each(|line| drop(machine.shell(line)));
-        assert_eq!(self.left(), "");
+        assert_eq!(self.remaining_files(), "");
     }
 }
 
 #[test]
 fn deb_package_works_from_installation_to_removal() {
-    PackageFixture::new(debian()).life();
+    PackageFixture::new(debian()).check_life_cycle();
 }
 
 #[test]
@@ -504,7 +504,7 @@ fn installed_node_is_reachable_through_firewalls() {
 #[test]
 fn rpm_package_works_from_installation_to_removal() {
     let trial = PackageFixture::new(fedora());
-    trial.life();
+    trial.check_life_cycle();
     // Repeat with the family's other package manager, which cannot see the packages in Debian's database, and with a
     // different cache directory.
     let other = trial.family.install[0].split_once("# or: ").unwrap().1;

@@ -17,14 +17,14 @@ use rustix::net::{AddressFamily, SocketType};
 use super::{assert_body, package, put, snippet};
 
 /// Starts a node in front of the proxy at `central`. Also returns the address to which clients connect.
-fn front(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {
+fn start_front_node(origin: &Origin, central: &str, more: &str) -> (Node, SocketAddr) {
     let listen = free_port();
     let section = format!("[central_proxy]\nlisten = \"{listen}\"\naddress = \"{central}\"\n{more}");
     (Node::start(&[origin.address()], &section), listen)
 }
 
 /// Connects to `to` from the local address `address`.
-fn from(address: [u8; 4], to: SocketAddr) -> TcpStream {
+fn connect_from(address: [u8; 4], to: SocketAddr) -> TcpStream {
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
     rustix::net::bind(&socket, &SocketAddr::from((address, 0))).unwrap();
     rustix::net::connect(&socket, &to).unwrap();
@@ -69,12 +69,12 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
     let origin = Origin::start();
     for by in ["proxy-protocol", "x-forwarded-for"] {
         let central = free_port();
-        let (node, listen) = front(&origin, &central.to_string(), &format!("client_address = \"{by}\"\n"));
+        let (node, listen) = start_front_node(&origin, &central.to_string(), &format!("client_address = \"{by}\"\n"));
         let mut squid = squid(&node, central.port());
         start(&mut squid, central);
         origin.put("/news", Page::new(b"news".to_vec()));
         let body = put(&origin, 1);
-        let mut client = Connection::over(from(CLIENT, listen));
+        let mut client = Connection::over(connect_from(CLIENT, listen));
         let refused = get(&mut client, &origin.url("/news"), "");
         assert!(
             refused.status == 407 && refused.header("proxy-authenticate") == Some("Basic realm=\"lab\""),
@@ -110,12 +110,12 @@ fn pages_packages_and_uploads_on_one_connection_are_routed_separately() {
 #[test]
 fn packages_can_require_a_login_that_squid_checks_once() {
     let (origin, central) = (Origin::start(), free_port());
-    let (node, listen) = front(&origin, &central.to_string(), "login_for_packages = true\n");
+    let (node, listen) = start_front_node(&origin, &central.to_string(), "login_for_packages = true\n");
     let mut squid = squid(&node, central.port());
     start(&mut squid, central);
     let body = put(&origin, 1);
     for _ in 0..3 {
-        let mut client = Connection::over(from(CLIENT, listen));
+        let mut client = Connection::over(connect_from(CLIENT, listen));
         let refused = get(&mut client, &origin.url(&package(1)), "");
         assert!(refused.status == 407 && refused.header("proxy-authenticate").is_some(), "{refused:?}");
         let wrong = get(&mut client, &origin.url(&package(1)), "Proxy-Authorization: Basic YW5uYTpubw==\r\n");
@@ -164,7 +164,7 @@ fn expect(stream: &mut TcpStream, text: &str) {
 #[test]
 fn every_byte_arrives_as_it_was_sent() {
     let (origin, central) = (Origin::start(), Central::new());
-    let (_node, listen) = front(&origin, &central.address(), "");
+    let (_node, listen) = start_front_node(&origin, &central.address(), "");
     for (request, response, more) in [
         (
             "GET ftp://example.org/pub/ HTTP/1.1\r\nhOST:example.org\r\n\r\n",
@@ -189,7 +189,7 @@ fn every_byte_arrives_as_it_was_sent() {
             "0\r\n\r\n",
         ),
     ] {
-        let mut client = from(CLIENT, listen);
+        let mut client = connect_from(CLIENT, listen);
         client.write_all(request.as_bytes()).unwrap();
         let (mut squid, introduction) = central.accept(request);
         let expected =
@@ -207,11 +207,11 @@ fn every_byte_arrives_as_it_was_sent() {
 #[test]
 fn pipelined_requests_get_responses_in_order() {
     let (origin, central) = (Origin::start(), Central::new());
-    let (_node, listen) = front(&origin, &central.address(), "");
+    let (_node, listen) = start_front_node(&origin, &central.address(), "");
     let body = put(&origin, 1);
     let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
     let package = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(1)));
-    let mut client = Connection::over(from(CLIENT, listen));
+    let mut client = Connection::over(connect_from(CLIENT, listen));
     client.send(&[page, &package, &package, page, &package].concat());
     let (mut squid, _) = central.accept(page);
     squid.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").unwrap();
@@ -233,9 +233,9 @@ fn pipelined_requests_get_responses_in_order() {
 #[test]
 fn failing_central_proxy_is_reported_and_packages_are_still_served() {
     let (origin, central) = (Origin::start(), Central::new());
-    let (node, listen) = front(&origin, &central.address(), "");
+    let (node, listen) = start_front_node(&origin, &central.address(), "");
     let body = put(&origin, 1);
-    let ask = |url: &str| get(&mut Connection::over(from(CLIENT, listen)), url, "");
+    let ask = |url: &str| get(&mut Connection::over(connect_from(CLIENT, listen)), url, "");
     std::thread::scope(|scope| {
         let asked = scope.spawn(|| ask("http://example.org/"));
         // Close the connection without a response, as Squid does for an unknown node.
@@ -245,7 +245,7 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
         assert!(response.status == 502 && text.contains("squid-config --kind front"), "{response:?} {text}");
     });
     // The proxy hangs and the client disconnects. The node must pass the disconnection on.
-    let client = from(CLIENT, listen);
+    let client = connect_from(CLIENT, listen);
     (&client).write_all(b"GET http://example.org/ HTTP/1.1\r\n\r\n").unwrap();
     let (mut squid, _) = central.accept("GET http://example.org/ HTTP/1.1\r\n\r\n");
     drop(client);
@@ -262,11 +262,11 @@ fn failing_central_proxy_is_reported_and_packages_are_still_served() {
 #[test]
 fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
     let (origin, central) = (Origin::start(), Central::new());
-    let (_node, listen) = front(&origin, &central.address(), "login_for_packages = true\n");
+    let (_node, listen) = start_front_node(&origin, &central.address(), "login_for_packages = true\n");
     let body = put(&origin, 1);
-    let silent = get(&mut Connection::over(from(CLIENT, listen)), &origin.url(&package(1)), LOGIN);
+    let silent = get(&mut Connection::over(connect_from(CLIENT, listen)), &origin.url(&package(1)), LOGIN);
     assert!(silent.status == 504 && String::from_utf8_lossy(&silent.body).contains("did not respond"), "{silent:?}");
-    let mut client = Connection::over(from(CLIENT, listen));
+    let mut client = Connection::over(connect_from(CLIENT, listen));
     std::thread::scope(|scope| {
         let asked = scope.spawn(|| get(&mut client, &origin.url(&package(1)), LOGIN));
         let _hanging = central.0.accept().unwrap();
@@ -282,12 +282,12 @@ fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
 #[test]
 fn squid_restart_and_missing_node_configuration_are_handled() {
     let (origin, central) = (Origin::start(), free_port());
-    let (node, listen) = front(&origin, &central.to_string(), "");
+    let (node, listen) = start_front_node(&origin, &central.to_string(), "");
     let mut squid = squid(&node, central.port());
     start(&mut squid, central);
     origin.put("/news", Page::new(b"news".to_vec()));
     let url = origin.url("/news");
-    let open = || Connection::over(from(CLIENT, listen));
+    let open = || Connection::over(connect_from(CLIENT, listen));
     let mut idle = open();
     assert_body(&get(&mut idle, &url, LOGIN), b"news");
     squid.stop();
@@ -311,9 +311,9 @@ fn squid_restart_and_missing_node_configuration_are_handled() {
 #[test]
 fn clients_that_disconnect_halfway_do_no_harm() {
     let (origin, central) = (Origin::start(), Central::new());
-    let (node, listen) = front(&origin, &central.address(), "");
+    let (node, listen) = start_front_node(&origin, &central.address(), "");
     let half = "POST http://a/ HTTP/1.1\r\nContent-Length: 9\r\n\r\nabc";
-    let mut client = from(CLIENT, listen);
+    let mut client = connect_from(CLIENT, listen);
     client.write_all(half.as_bytes()).unwrap();
     let (mut squid, _) = central.accept(half);
     drop(client);
@@ -322,13 +322,13 @@ fn clients_that_disconnect_halfway_do_no_harm() {
     // The node finishes an abandoned download for the next client.
     let body = content(2, 3_000_000);
     origin.put(&package(2), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
-    let mut client = Connection::over(from(CLIENT, listen));
+    let mut client = Connection::over(connect_from(CLIENT, listen));
     client.send(&format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(2))));
     assert!(client.read_head().unwrap().0 == 200 && client.read(500_000) == body[..500_000]);
     drop(client);
     origin.release();
     node.wait_for_objects(1);
-    assert_body(&get(&mut Connection::over(from(CLIENT, listen)), &origin.url(&package(2)), ""), &body);
+    assert_body(&get(&mut Connection::over(connect_from(CLIENT, listen)), &origin.url(&package(2)), ""), &body);
     assert_eq!(origin.sent(&package(2)), body.len());
 }
 
@@ -342,7 +342,7 @@ fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
             Node::start(&[origin.address()], &section)
         };
         let _nodes = (config(one, other), config(other, one));
-        let response = get(&mut Connection::over(from(CLIENT, one)), "http://example.org/", "");
+        let response = get(&mut Connection::over(connect_from(CLIENT, one)), "http://example.org/", "");
         let text = String::from_utf8_lossy(&response.body);
         assert!(response.status == 508 && text.contains("[central_proxy] address"), "{response:?} {text}");
     }
@@ -351,12 +351,12 @@ fn nodes_that_use_each_other_as_central_proxy_report_the_loop() {
 #[test]
 fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
     let (origin, central) = (Origin::start(), Central::new());
-    let (_node, listen) = front(&origin, &central.address(), "");
+    let (_node, listen) = start_front_node(&origin, &central.address(), "");
     let body = content(1, 3_000_000);
     origin.put(&package(1), Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
     let page = "GET http://a/1 HTTP/1.1\r\nHost: a\r\n\r\n";
     let request = format!("GET {} HTTP/1.1\r\nHost: a\r\n\r\n", origin.url(&package(1)));
-    let mut client = Connection::over(from(CLIENT, listen));
+    let mut client = Connection::over(connect_from(CLIENT, listen));
     client.send(&[page, &request].concat());
     let (mut squid, _) = central.accept(page);
     squid.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
@@ -375,11 +375,11 @@ fn idle_timeout_of_the_central_proxy_cuts_no_package_short() {
 #[test]
 fn last_response_arrives_whole_despite_unread_requests() {
     let (origin, central) = (Origin::start(), Central::new());
-    let (_node, listen) = front(&origin, &central.address(), "");
+    let (_node, listen) = start_front_node(&origin, &central.address(), "");
     let body = content(1, 3_000_000);
     origin.put(&package(1), Page::new(body.clone()));
     let request = format!("GET {} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n", origin.url(&package(1)));
-    let mut client = Connection::over(from(CLIENT, listen));
+    let mut client = Connection::over(connect_from(CLIENT, listen));
     client.send(&request.repeat(200));
     assert_body(&client.read_response(false).unwrap(), &body);
 }
@@ -387,7 +387,7 @@ fn last_response_arrives_whole_despite_unread_requests() {
 #[test]
 fn forwarded_for_mode_lets_no_client_choose_its_address() {
     let (origin, central) = (Origin::start(), free_port());
-    let (node, listen) = front(&origin, &central.to_string(), "client_address = \"x-forwarded-for\"\n");
+    let (node, listen) = start_front_node(&origin, &central.to_string(), "client_address = \"x-forwarded-for\"\n");
     let mut squid = squid(&node, central.port());
     start(&mut squid, central);
     origin.put("/news", Page::new(b"news".to_vec()));
@@ -397,13 +397,13 @@ fn forwarded_for_mode_lets_no_client_choose_its_address() {
         format!("GET {url}\r\n\r\n"),
         "\x16\x03\x01".to_owned(),
     ] {
-        let mut client = Connection::over(from(CLIENT, listen));
+        let mut client = Connection::over(connect_from(CLIENT, listen));
         client.send(&format!("{ambiguous}GET {url} HTTP/1.1\r\nHost: a\r\n{LOGIN}"));
         assert_eq!(client.read_response(false).unwrap().status, 400, "{ambiguous:?}");
         assert!(client.read_response(false).is_none());
     }
     // Squid trusts this client's address, because it is also the node's address.
-    let mut client = Connection::over(from([127, 0, 0, 1], listen));
+    let mut client = Connection::over(connect_from([127, 0, 0, 1], listen));
     assert_body(&get(&mut client, &url, &format!("{LOGIN}X-Forwarded-For: 127.0.0.77\r\n")), b"news");
     assert_eq!(squid.logged(&url, 1)[2], "127.0.0.1");
 }
@@ -426,7 +426,7 @@ fn verdicts_follow_squids_rules_for_each_server_and_method() {
     ));
     start(&mut squid, central);
     let [body, ..] = [&origin, &blocked, &redirected].map(|origin| put(origin, 1));
-    let mut client = Connection::over(from(CLIENT, listen));
+    let mut client = Connection::over(connect_from(CLIENT, listen));
     for _ in 0..2 {
         assert_body(&get(&mut client, &origin.url(&package(1)), ""), &body);
         client.send(&format!("HEAD {} HTTP/1.1\r\nHost: a\r\n\r\n", blocked.url(&package(1))));

@@ -12,9 +12,9 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::{UsageError, local_address, site_addresses, write};
+use super::{UsageError, local_address, site_addresses, write_stdout};
 use crate::config::LoadedConfig;
-use crate::family::{Client, clients};
+use crate::family::{ClientTool, clients};
 use crate::server::setup;
 
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ pub(super) struct ClientConfigArgs {
 }
 
 /// Returns the clap parser for the name of a package manager.
-pub(super) fn package_manager() -> impl TypedValueParser<Value = &'static Client> {
+pub(super) fn package_manager() -> impl TypedValueParser<Value = &'static ClientTool> {
     let find = |name: String| clients().find(|client| client.name == name).ok_or("unsupported package manager");
     PossibleValuesParser::new(clients().map(|client| client.name)).try_map(find)
 }
@@ -68,28 +68,28 @@ impl ClientConfigArgs {
 
 /// Runs the subcommand, which either prints the client configuration or applies or reverts it.
 pub(super) fn dispatch(
-    client: &Client,
+    client: &ClientTool,
     options: &ClientConfigArgs,
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
 ) -> anyhow::Result<ExitCode> {
     options.check()?;
     if !options.modifies_system() {
         let node = options.first_node()?.map_or_else(|| load().map(|loaded| local_address(&loaded)), Ok)?;
-        write(&setup::manual_setup(client, &node))?;
+        write_stdout(&setup::manual_setup(client, &node))?;
         return Ok(ExitCode::SUCCESS);
     }
     let nodes = match options.apply && options.node.is_empty() {
         true => site_addresses(&load()?.config.socket)?,
         false => options.node.clone(),
     };
-    let ended = script(client, options, &nodes)?.status().context("cannot run sh")?;
+    let ended = setup_script_command(client, options, &nodes)?.status().context("cannot run sh")?;
     let code = ended.code().and_then(|code| u8::try_from(code).ok());
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
 /// Builds the command that runs the setup script. The shell reads the script from an in-memory file, so that the script
 /// can save a copy of itself on the client.
-fn script(client: &Client, options: &ClientConfigArgs, nodes: &[String]) -> anyhow::Result<Command> {
+fn setup_script_command(client: &ClientTool, options: &ClientConfigArgs, nodes: &[String]) -> anyhow::Result<Command> {
     let mut file = File::from(
         memfd_create("imirror-setup", MemfdFlags::CLOEXEC)
             .context("cannot create an in-memory file for the setup script")?,

@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::screen::bytes;
+use super::screen::format_bytes;
 use super::{control, install};
 use crate::config::Config;
 use crate::fault::Fault;
 use crate::os::clock::Clock;
-use crate::os::disk::{self, Space};
+use crate::os::disk::{self, DiskSpace};
 use crate::repository::signature;
 use crate::server::front::CentralProxyClient;
 use crate::upstream::{ListenAddress, Upstreams};
 
 /// Recommended minimum for the open file limit. It covers upstream connections and served files with some headroom.
-const FILES_MIN: u64 = 16 * 1024;
+const OPEN_FILES_MIN: u64 = 16 * 1024;
 
 /// Recommended minimum UDP buffer size in bytes. QUIC loses packets with smaller buffers.
 const UDP_BUFFER_MIN: u64 = 4 << 20;
@@ -68,16 +68,16 @@ impl Finding {
 pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     let is_running = UnixStream::connect(&config.socket).is_ok();
     let servers = name_servers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
-    let silent: Vec<String> = servers.iter().filter(|server| !resolves(server)).cloned().collect();
-    let is_service = Path::new(install::UNIT).exists() && config.socket == Path::new(control::SERVICE_SOCKET);
-    let dir = |what, path| {
-        let of_service = if is_service { service::write_problem(what, path) } else { None };
-        of_service.unwrap_or_else(|| check_dir(what, path))
+    let silent: Vec<String> = servers.iter().filter(|server| !responds_to_dns_query(server)).cloned().collect();
+    let is_service = Path::new(install::UNIT_PATH).exists() && config.socket == Path::new(control::SERVICE_SOCKET);
+    let dir = |subject, path| {
+        let of_service = if is_service { service::write_problem(subject, path) } else { None };
+        of_service.unwrap_or_else(|| check_dir(subject, path))
     };
     let mut findings = vec![
         check_mmap(dir("cache folder", &config.cache_dir), &config.cache_dir),
         dir("state folder", &config.state_dir),
-        check_disk_space(nearest_existing_dir(&config.cache_dir).and_then(|dir| disk::space(dir).ok())),
+        check_disk_space(nearest_existing_dir(&config.cache_dir).and_then(|dir| disk::disk_space(dir).ok())),
         check_port(config, is_running),
         check_file_limit(rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum),
         check_clock(Clock::system().now().unix_seconds()),
@@ -139,16 +139,16 @@ pub(super) fn format_findings(findings: &[Finding]) -> String {
     lines.collect()
 }
 
-fn ok(what: &'static str, found: impl Into<String>) -> Finding {
-    Finding { what, verdict: Verdict::Ok, found: found.into(), advice: "" }
+fn ok(subject: &'static str, found: impl Into<String>) -> Finding {
+    Finding { what: subject, verdict: Verdict::Ok, found: found.into(), advice: "" }
 }
 
-fn warn(what: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
-    Finding { what, verdict: Verdict::Warn, found: found.into(), advice }
+fn warn(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
+    Finding { what: subject, verdict: Verdict::Warn, found: found.into(), advice }
 }
 
-fn fail(what: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
-    Finding { what, verdict: Verdict::Fail, found: found.into(), advice }
+fn fail(subject: &'static str, found: impl Into<String>, advice: &'static str) -> Finding {
+    Finding { what: subject, verdict: Verdict::Fail, found: found.into(), advice }
 }
 
 /// Returns `path` or its nearest ancestor that is an existing directory.
@@ -156,35 +156,35 @@ fn nearest_existing_dir(path: &Path) -> Option<&Path> {
     path.ancestors().find(|dir| dir.is_dir())
 }
 
-fn check_dir(what: &'static str, path: &Path) -> Finding {
+fn check_dir(subject: &'static str, path: &Path) -> Finding {
     let shown = path.display();
     let advice = "Make it writable for the user that runs imirror, or set another directory in the configuration.";
     if path.exists() && !path.is_dir() {
-        return fail(what, format!("{shown} is not a directory"), advice);
+        return fail(subject, format!("{shown} is not a directory"), advice);
     }
     if let Err(error) = path.try_exists() {
-        return fail(what, format!("cannot access {shown}: {error}"), advice);
+        return fail(subject, format!("cannot access {shown}: {error}"), advice);
     }
-    let Some(nearest) = nearest_existing_dir(path) else { return missing(what, path) };
+    let Some(nearest) = nearest_existing_dir(path) else { return missing_dir_finding(subject, path) };
     let writable = rustix::fs::access(nearest, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK);
     match writable {
-        Ok(()) if nearest == path => ok(what, format!("{shown} is writable")),
-        Ok(()) if Some(nearest) == path.parent() => ok(what, format!("{shown} will be created")),
+        Ok(()) if nearest == path => ok(subject, format!("{shown} is writable")),
+        Ok(()) if Some(nearest) == path.parent() => ok(subject, format!("{shown} will be created")),
         Ok(()) => {
             let advice = "If it belongs on a separate disk, is that disk mounted? Otherwise the node creates the directory when it starts.";
-            warn(what, format!("the directory {shown} is missing"), advice)
+            warn(subject, format!("the directory {shown} is missing"), advice)
         }
-        Err(error) if nearest == path => fail(what, format!("this user cannot write to {shown}: {error}"), advice),
-        Err(_) => missing(what, path),
+        Err(error) if nearest == path => fail(subject, format!("this user cannot write to {shown}: {error}"), advice),
+        Err(_) => missing_dir_finding(subject, path),
     }
 }
 
 /// Reports a directory that does not exist and that the node cannot create. The finding never names a parent directory:
 /// the nearest one can be `/`, and changing its owner would wreck the system.
-fn missing(what: &'static str, path: &Path) -> Finding {
+fn missing_dir_finding(subject: &'static str, path: &Path) -> Finding {
     let advice =
         "Is the disk mounted? If it is, create this directory and make it writable for the user that runs imirror.";
-    fail(what, format!("the directory {} is missing, and the node cannot create it", path.display()), advice)
+    fail(subject, format!("the directory {} is missing, and the node cannot create it", path.display()), advice)
 }
 
 /// Turns a passed directory check into a warning if the file system cannot map files, which makes serving slower.
@@ -199,15 +199,21 @@ fn check_mmap(dir: Finding, path: &Path) -> Finding {
     warn(dir.what, found, "Set `cache_dir` to a directory on a local disk if the node is too slow.")
 }
 
-fn check_disk_space(space: Option<Space>) -> Finding {
+fn check_disk_space(space: Option<DiskSpace>) -> Finding {
     let advice = "Free some disk space, or move `cache_dir` to a larger file system. The node always leaves 5% free.";
     match space {
         None => {
             fail("room", "cannot determine the free space in the cache directory", "Fix the cache directory first.")
         }
-        Some(space) if space.free > 2 * space.reserve() => ok("room", format!("{} free", bytes(space.free))),
-        Some(space) if space.free > space.reserve() => warn("room", format!("only {} free", bytes(space.free)), advice),
-        Some(space) => fail("room", format!("{} free: the node cannot cache new files", bytes(space.free)), advice),
+        Some(space) if space.free > 2 * space.reserved_bytes() => {
+            ok("room", format!("{} free", format_bytes(space.free)))
+        }
+        Some(space) if space.free > space.reserved_bytes() => {
+            warn("room", format!("only {} free", format_bytes(space.free)), advice)
+        }
+        Some(space) => {
+            fail("room", format!("{} free: the node cannot cache new files", format_bytes(space.free)), advice)
+        }
     }
 }
 
@@ -227,7 +233,7 @@ pub(super) fn check_port(config: &Config, is_running: bool) -> Finding {
 
 fn check_file_limit(most: Option<u64>) -> Finding {
     match most {
-        Some(most) if most < FILES_MIN => {
+        Some(most) if most < OPEN_FILES_MIN => {
             let advice = "Raise the limit: LimitNOFILE=65536 in the unit, or `ulimit -n 65536`.";
             warn("open files", format!("the limit of {most} is too low for a large number of clients"), advice)
         }
@@ -287,16 +293,16 @@ fn name_servers(resolv_conf: &str) -> Vec<String> {
 
 /// Returns whether a name server responds to a query for the root NS records (RFC 1035, section 4.1), which every
 /// resolver knows.
-fn resolves(server: &str) -> bool {
-    const QUERY: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+fn responds_to_dns_query(server: &str) -> bool {
+    const DNS_QUERY: [u8; 17] = [0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
     let addresses = (server, 53).to_socket_addrs();
-    addresses.is_ok_and(|mut addresses| addresses.any(|address| responds_over_udp(address, &QUERY)))
+    addresses.is_ok_and(|mut addresses| addresses.any(|address| responds_over_udp(address, &DNS_QUERY)))
 }
 
 /// Checks the parent proxy with the node's own client, including TLS.
 fn check_parent_proxy(config: &Config) -> Finding {
     let Some(proxy) = &config.upstream.proxy else { return ok("parent proxy", "none configured") };
-    match wait_for(async { upstreams(config).probe_parent(proxy, PROXY_TIMEOUT).await }) {
+    match wait_for(async { upstream_client(config).probe_parent(proxy, PROXY_TIMEOUT).await }) {
         Ok(()) => ok("parent proxy", format!("{}:{} accepts requests from this node", proxy.host, proxy.port)),
         Err(why) => fail(
             "parent proxy",
@@ -310,7 +316,7 @@ fn check_parent_proxy(config: &Config) -> Finding {
 fn check_central_proxy(config: &Config) -> Option<Finding> {
     let address = config.central_proxy.address.as_ref()?;
     let result = wait_for(async {
-        match CentralProxyClient::new(&config.central_proxy, upstreams(config)) {
+        match CentralProxyClient::new(&config.central_proxy, upstream_client(config)) {
             Some(central) => central.check().await,
             None => Ok(()),
         }
@@ -323,7 +329,7 @@ fn check_central_proxy(config: &Config) -> Option<Finding> {
     })
 }
 
-fn upstreams(config: &Config) -> Upstreams {
+fn upstream_client(config: &Config) -> Upstreams {
     let own = ListenAddress { port: config.listen.port(), addresses: Vec::new() };
     Upstreams::new(&config.upstream, own, Clock::system())
 }
@@ -339,11 +345,11 @@ fn wait_for(probe: impl Future<Output = Result<(), Fault>>) -> Result<(), String
 
 fn check_udp_buffers(most: Option<u64>) -> Finding {
     match most {
-        Some(most) if most >= UDP_BUFFER_MIN => ok("UDP buffers", format!("up to {}", bytes(most))),
+        Some(most) if most >= UDP_BUFFER_MIN => ok("UDP buffers", format!("up to {}", format_bytes(most))),
         Some(most) => {
             let advice =
                 "If the site has several nodes, run `sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608`.";
-            warn("UDP buffers", format!("at most {}, which slows transfers between nodes", bytes(most)), advice)
+            warn("UDP buffers", format!("at most {}, which slows transfers between nodes", format_bytes(most)), advice)
         }
         None => warn("UDP buffers", "cannot read the limit", "Check net.core.rmem_max."),
     }
@@ -414,7 +420,7 @@ mod tests {
     use super::*;
     use crate::config::{self, Overrides, ProcessEnvironment};
 
-    fn configuration(settings: &[(&str, &str)]) -> Config {
+    fn test_config(settings: &[(&str, &str)]) -> Config {
         let here =
             ProcessEnvironment { variables: Default::default(), is_root: false, host: "h".into(), root: "/x".into() };
         let settings = settings.iter().map(|(key, value)| ("--set".into(), (*key).into(), (*value).into())).collect();
@@ -439,12 +445,12 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let listen = taken.local_addr().unwrap().to_string();
         let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let config = configuration(&[("listen", &listen), ("upstream.proxy", &format!("http://{closed}"))]);
-        let direct = configuration(&[]);
+        let config = test_config(&[("listen", &listen), ("upstream.proxy", &format!("http://{closed}"))]);
+        let direct = test_config(&[]);
         let problems = [
             check_port(&config, false),
             check_parent_proxy(&config),
-            check_disk_space(Some(Space { total: 100 << 30, free: 1 << 20 })),
+            check_disk_space(Some(DiskSpace { total: 100 << 30, free: 1 << 20 })),
             check_disk_space(None),
             check_clock(0),
             check_certificates(0, None),
@@ -472,7 +478,7 @@ mod tests {
         let fine = [
             check_port(&config, true),
             check_parent_proxy(&direct),
-            check_disk_space(Some(Space { total: 100 << 30, free: 50 << 30 })),
+            check_disk_space(Some(DiskSpace { total: 100 << 30, free: 50 << 30 })),
             check_clock(CLOCK_MIN_SECONDS),
             check_file_limit(Some(65_536)),
             check_dns(&config, &[], &[]),

@@ -9,17 +9,17 @@ use crate::cluster::discovery;
 use crate::config::Config;
 
 /// The group and port of multicast DNS (RFC 6762, section 3).
-const MDNS: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
+const MDNS_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 
 /// Checks that multicast discovery can work. Sends one empty query, which triggers no responses.
 pub(super) fn check_multicast(config: &Config) -> Finding {
     if !config.site.mdns {
         return multicast_finding(None, config.site.seeds.len());
     }
-    let tried = match discovery::links().as_slice() {
+    let tried = match discovery::lan_interface_names().as_slice() {
         [] => Err("no interface is connected to a network".to_owned()),
         links => discovery::listen_for_multicast_dns()
-            .map_err(|error| format!("another program has exclusive use of UDP port {}: {error}", MDNS.1))
+            .map_err(|error| format!("another program has exclusive use of UDP port {}: {error}", MDNS_ADDRESS.1))
             .and_then(|()| send_query().map_err(|error| format!("cannot send a packet: {error}")))
             .map(|()| links.join(", ")),
     };
@@ -28,7 +28,7 @@ pub(super) fn check_multicast(config: &Config) -> Finding {
 
 fn send_query() -> std::io::Result<()> {
     // Twelve zero bytes form a DNS header with no questions (RFC 1035, section 4.1.1).
-    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(&[0; 12], MDNS).map(|_| ())
+    UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(&[0; 12], MDNS_ADDRESS).map(|_| ())
 }
 
 /// `tried` holds the interfaces that support multicast or the reason for the failure. It is `None` if mDNS is disabled.
@@ -61,7 +61,7 @@ pub(super) fn check_firewall(config: &Config) -> Finding {
 }
 
 fn detect_firewall() -> Firewall {
-    if succeeds("firewall-cmd", &["--state"]) {
+    if command_succeeds("firewall-cmd", &["--state"]) {
         return Firewall::Firewalld;
     }
     if std::fs::read_to_string(Path::new("/etc/ufw/ufw.conf")).is_ok_and(|text| ufw_is_enabled(&text)) {
@@ -78,7 +78,7 @@ fn detect_firewall() -> Firewall {
     }
 }
 
-fn succeeds(program: &str, arguments: &[&str]) -> bool {
+fn command_succeeds(program: &str, arguments: &[&str]) -> bool {
     let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
     output.is_ok_and(|output| output.status.success())
 }

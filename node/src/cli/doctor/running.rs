@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use super::{Finding, fail, ok, warn};
 use crate::cli::control;
-use crate::cli::screen::duration;
+use crate::cli::screen::format_duration;
 use crate::telemetry::status::{Health, Status};
 
 /// Timeout for requests to the running node. A slower response is reported as a failure.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Queries the node at this control socket for its status and health.
 pub(super) fn check_running_node(socket: &Path) -> Vec<Finding> {
-    let ask = |path| control::request_with_timeout(socket, "GET", path, Some(TIMEOUT));
+    let ask = |path| control::request_with_timeout(socket, "GET", path, Some(STATUS_TIMEOUT));
     let fetch_status = || {
         let status: Status = crate::cli::parse_response(ask("/-/api/status")?)?;
         let health: Health = crate::cli::parse_response(ask("/-/api/health")?)?;
@@ -42,7 +42,7 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
         findings.push(warn("upstream", server, advice));
     }
     for node in &status.site.gone {
-        let ago = duration(Duration::from_secs(node.seconds));
+        let ago = format_duration(Duration::from_secs(node.seconds));
         let found = format!("{} has been missing for {ago}; its address was {}", node.name, node.address);
         findings.push(warn("node", found, "If that machine is up, run `systemctl status imirror` on it."));
     }

@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Finding, fail, missing, nearest_existing_dir};
+use super::{Finding, fail, missing_dir_finding, nearest_existing_dir};
 
 /// The relevant properties of the unit, as reported by `systemctl show`.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Unit {
+struct ServiceUnit {
     user: String,
     /// Whether `ProtectSystem=strict` makes everything outside `writable` read-only.
     is_strict: bool,
@@ -16,11 +16,11 @@ struct Unit {
 }
 
 /// Returns a finding if the service cannot write to this directory.
-pub(super) fn write_problem(what: &'static str, path: &Path) -> Option<Finding> {
+pub(super) fn write_problem(subject: &'static str, path: &Path) -> Option<Finding> {
     let properties = "--property=User,ProtectSystem,ReadWritePaths,StateDirectory,CacheDirectory";
     let shown =
         Command::new("systemctl").args(["show", "imirror.service", properties]).stdin(Stdio::null()).output().ok()?;
-    let unit = Unit::read(&String::from_utf8_lossy(&shown.stdout));
+    let unit = ServiceUnit::parse(&String::from_utf8_lossy(&shown.stdout));
     let may_write = |dir: &Path| {
         let as_user = ["-u", &unit.user, "--", "test", "-w"];
         let tried = Command::new("runuser").args(as_user).arg(dir).stdin(Stdio::null()).stderr(Stdio::null()).status();
@@ -29,11 +29,11 @@ pub(super) fn write_problem(what: &'static str, path: &Path) -> Option<Finding> 
     };
     // Only root can run the test as another user.
     let can_try = !unit.user.is_empty() && rustix::process::geteuid().is_root();
-    unit.examine(what, path, |dir| !can_try || may_write(dir))
+    unit.check_write_access(subject, path, |dir| !can_try || may_write(dir))
 }
 
-impl Unit {
-    fn read(shown: &str) -> Self {
+impl ServiceUnit {
+    fn parse(shown: &str) -> Self {
         let property =
             |name: &str| shown.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
         let below = |parent: &'static str, name: &str| {
@@ -57,25 +57,30 @@ impl Unit {
     }
 
     /// Returns why the service cannot use `path`, if it cannot. `may_write` tests a directory as the service's user.
-    fn examine(&self, what: &'static str, path: &Path, may_write: impl Fn(&Path) -> bool) -> Option<Finding> {
-        let forbidden = self.forbids(path);
+    fn check_write_access(
+        &self,
+        subject: &'static str,
+        path: &Path,
+        may_write: impl Fn(&Path) -> bool,
+    ) -> Option<Finding> {
+        let forbidden = self.write_restriction(path);
         if forbidden.is_none() && may_write(nearest_existing_dir(path)?) {
             return None;
         }
         if path.try_exists().is_ok_and(|exists| !exists) {
-            return Some(missing(what, path));
+            return Some(missing_dir_finding(subject, path));
         }
         if let Some(found) = forbidden {
             let advice =
                 "Add this directory to `ReadWritePaths=` with `systemctl edit imirror`, and restart the service.";
-            return Some(fail(what, found, advice));
+            return Some(fail(subject, found, advice));
         }
         let found = format!("the service runs as the user {}, who cannot write to {}", self.user, path.display());
         let advice = "If only imirror uses this directory, run `chown -R imirror:imirror` on it. Otherwise configure a dedicated directory.";
-        path.is_dir().then(|| fail(what, found, advice))
+        path.is_dir().then(|| fail(subject, found, advice))
     }
 
-    fn forbids(&self, path: &Path) -> Option<String> {
+    fn write_restriction(&self, path: &Path) -> Option<String> {
         let is_permitted = !self.is_strict || self.writable.iter().any(|dir| path.starts_with(dir));
         (!is_permitted).then(|| format!("the systemd unit does not allow the service to write to {}", path.display()))
     }
@@ -90,27 +95,28 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data/imirror");
         for unit in ["User=imirror\n", "User=imirror\nProtectSystem=strict\n"] {
-            let text = Unit::read(unit).examine("cache", &path, |_| false).unwrap().problem().unwrap();
+            let text =
+                ServiceUnit::parse(unit).check_write_access("cache", &path, |_| false).unwrap().problem().unwrap();
             let text = text.replace(path.to_str().unwrap(), "PATH");
             assert!(text.contains("PATH is missing") && text.contains("Is the disk mounted?"), "{text}");
             assert!(!text.contains('/') && !text.contains("chown"), "{text}");
         }
-        let unit = Unit::read("User=imirror\n");
-        assert!(unit.examine("cache", dir.path(), |_| false).unwrap().advice.contains("chown"));
-        assert!(unit.examine("cache", &path, |_| true).is_none());
+        let unit = ServiceUnit::parse("User=imirror\n");
+        assert!(unit.check_write_access("cache", dir.path(), |_| false).unwrap().advice.contains("chown"));
+        assert!(unit.check_write_access("cache", &path, |_| true).is_none());
     }
 
     #[test]
     fn strict_unit_forbids_unlisted_directories() {
-        let unit = Unit::read(
+        let unit = ServiceUnit::parse(
             "User=imirror\nReadWritePaths=-/srv/cache /mnt/x\nProtectSystem=strict\nStateDirectory=imirror\nCacheDirectory=imirror\n",
         );
         assert_eq!(unit.user, "imirror");
         for path in ["/var/lib/imirror", "/var/cache/imirror", "/srv/cache/imirror", "/mnt/x"] {
-            assert_eq!(unit.forbids(Path::new(path)), None, "{path}");
+            assert_eq!(unit.write_restriction(Path::new(path)), None, "{path}");
         }
-        assert!(unit.forbids(Path::new("/srv/imirror")).unwrap().ends_with("to write to /srv/imirror"));
-        assert_eq!(Unit::read("User=\nProtectSystem=no\n").forbids(Path::new("/srv")), None);
-        assert_eq!(Unit::read(""), Unit::default());
+        assert!(unit.write_restriction(Path::new("/srv/imirror")).unwrap().ends_with("to write to /srv/imirror"));
+        assert_eq!(ServiceUnit::parse("User=\nProtectSystem=no\n").write_restriction(Path::new("/srv")), None);
+        assert_eq!(ServiceUnit::parse(""), ServiceUnit::default());
     }
 }

@@ -10,11 +10,11 @@ use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-pub(super) const BINARY: &str = "/usr/bin/imirror";
-pub(in crate::cli) const UNIT: &str = "/usr/lib/systemd/system/imirror.service";
+pub(super) const BINARY_PATH: &str = "/usr/bin/imirror";
+pub(in crate::cli) const UNIT_PATH: &str = "/usr/lib/systemd/system/imirror.service";
 
 /// The main configuration file. It is never overwritten, because the administrator may have edited it.
-const SETTINGS: &str = "/etc/imirror/imirror.toml";
+const CONFIG_PATH: &str = "/etc/imirror/imirror.toml";
 
 /// Embeds a file, given its path relative to the repository root.
 macro_rules! source {
@@ -23,12 +23,12 @@ macro_rules! source {
     };
 }
 
-const TEXTS: [(&str, &str); 12] = [
-    (SETTINGS, source!("deploy/etc/imirror.toml")),
+const TEXT_FILES: [(&str, &str); 12] = [
+    (CONFIG_PATH, source!("deploy/etc/imirror.toml")),
     ("/etc/ufw/applications.d/imirror", source!("deploy/ufw/imirror")),
     ("/usr/lib/firewalld/services/imirror.xml", source!("deploy/firewalld/imirror.xml")),
     ("/usr/lib/sysctl.d/10-imirror.conf", source!("deploy/sysctl.d/10-imirror.conf")),
-    (UNIT, source!("deploy/systemd/imirror.service")),
+    (UNIT_PATH, source!("deploy/systemd/imirror.service")),
     ("/usr/lib/systemd/system/imirror.socket", source!("deploy/systemd/imirror.socket")),
     ("/usr/lib/sysusers.d/imirror.conf", source!("deploy/sysusers.d/imirror.conf")),
     ("/usr/lib/tmpfiles.d/imirror.conf", source!("deploy/tmpfiles.d/imirror.conf")),
@@ -46,8 +46,8 @@ const COMPLETIONS: [(&str, Shell); 3] = [
 
 /// Returns the paths and contents of all files to install. Manual pages and shell completions are generated from
 /// `command`.
-pub(super) fn all(command: &Command) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
-    let texts = TEXTS.iter().map(|(path, text)| (PathBuf::from(path), text.as_bytes().to_vec()));
+pub(super) fn files_to_install(command: &Command) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
+    let texts = TEXT_FILES.iter().map(|(path, text)| (PathBuf::from(path), text.as_bytes().to_vec()));
     let completions = COMPLETIONS.iter().map(|(path, shell)| {
         let mut script = Vec::new();
         clap_complete::generate(*shell, &mut command.clone(), "imirror", &mut script);
@@ -57,14 +57,14 @@ pub(super) fn all(command: &Command) -> io::Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut command = command.clone().disable_help_subcommand(true);
     command.build();
     add_manual_pages(command, &mut files)?;
-    files.push((BINARY.into(), fs::read("/proc/self/exe")?));
+    files.push((BINARY_PATH.into(), fs::read("/proc/self/exe")?));
     Ok(files)
 }
 
 /// Writes all files under `root`, as the staging directory for building a package.
 pub(super) fn install_under(root: &Path, command: &Command) -> io::Result<()> {
-    for (path, bytes) in all(command)? {
-        write(&root.join(path.strip_prefix("/").unwrap_or(&path)), &bytes)?;
+    for (path, bytes) in files_to_install(command)? {
+        write_file(&root.join(path.strip_prefix("/").unwrap_or(&path)), &bytes)?;
     }
     fs::create_dir_all(root.join("etc/imirror/conf.d"))
 }
@@ -93,10 +93,10 @@ impl ReplacedFiles {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        if previous.is_some() && path == Path::new(SETTINGS) {
+        if previous.is_some() && path == Path::new(CONFIG_PATH) {
             return Ok(());
         }
-        write(&path, bytes)?;
+        write_file(&path, bytes)?;
         self.0.push((path, previous));
         Ok(())
     }
@@ -104,14 +104,14 @@ impl ReplacedFiles {
     /// Restores the replaced files and removes the new ones.
     pub(super) fn roll_back(self) -> io::Result<()> {
         self.0.into_iter().rev().try_for_each(|(path, previous)| match previous {
-            Some(bytes) => write(&path, &bytes),
+            Some(bytes) => write_file(&path, &bytes),
             None => remove(&path),
         })
     }
 }
 
 /// Replaces a file atomically by renaming a new one over it. Running processes keep using the old file.
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
     let new = dir.join(".imirror.new");
@@ -149,7 +149,7 @@ mod tests {
     fn rollback_restores_old_files_and_removes_new_ones() {
         let dir = tempfile::tempdir().unwrap();
         let (old, new) = (dir.path().join("etc/old"), dir.path().join("usr/share/new/file"));
-        write(&old, b"before").unwrap();
+        write_file(&old, b"before").unwrap();
         let mut replaced = ReplacedFiles::default();
         replaced.install(old.clone(), b"after").unwrap();
         replaced.install(new.clone(), b"after").unwrap();

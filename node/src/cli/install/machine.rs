@@ -8,16 +8,17 @@ use anyhow::{Context, bail};
 use rustix::fs::Access;
 use rustix::io::Errno;
 
-use super::files::BINARY;
+use super::files::BINARY_PATH;
 use crate::os::process;
 
 /// The timeout for system tools. It is long because `systemctl` waits until the node is ready, and a node that has lost
 /// its index may have to read the whole cache.
-const TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
-/// The name of the service account. Its home directory, `HOME`, distinguishes it from a person with the same name.
-pub(super) const USER: &str = "imirror";
-const HOME: &str = "/var/lib/imirror";
+/// The name of the service account. Its home directory, `SERVICE_HOME`, distinguishes it from a person with the same
+/// name.
+pub(super) const SERVICE_USER: &str = "imirror";
+const SERVICE_HOME: &str = "/var/lib/imirror";
 
 /// The package manager that owns the installed imirror binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,10 +29,10 @@ pub(super) enum PackageManager {
 
 impl PackageManager {
     pub(super) fn detect() -> Option<Self> {
-        if output("dpkg-query", &["--search", BINARY]).is_some() {
+        if command_output("dpkg-query", &["--search", BINARY_PATH]).is_some() {
             return Some(Self::Dpkg);
         }
-        output("rpm", &["--query", "--file", BINARY]).map(|_| Self::Rpm)
+        command_output("rpm", &["--query", "--file", BINARY_PATH]).map(|_| Self::Rpm)
     }
 
     pub(super) fn remove(self) -> &'static str {
@@ -48,7 +49,7 @@ impl PackageManager {
 ///
 /// # Errors
 /// The error explains what prevents the installation.
-pub(super) fn check() -> anyhow::Result<()> {
+pub(super) fn check_installable() -> anyhow::Result<()> {
     check_root()?;
     if !Path::new("/run/systemd/system").is_dir() {
         bail!(
@@ -62,8 +63,8 @@ pub(super) fn check() -> anyhow::Result<()> {
              the image, or use the container image."
         );
     }
-    if let Some(User { home, .. }) = User::look_up(USER)
-        && home != Path::new(HOME)
+    if let Some(User { home, .. }) = User::look_up(SERVICE_USER)
+        && home != Path::new(SERVICE_HOME)
     {
         bail!(
             "a user `imirror` already exists with the home directory {}. The service needs that name for its own \
@@ -92,7 +93,7 @@ pub(super) struct User {
 impl User {
     /// Looks up a user by name or by numeric ID.
     pub(super) fn look_up(name: &str) -> Option<Self> {
-        let line = output("getent", &["passwd", "--", name])?;
+        let line = command_output("getent", &["passwd", "--", name])?;
         let mut headers = line.trim().split(':');
         Some(Self { name: headers.next()?.into(), id: headers.nth(1)?.parse().ok()?, home: headers.nth(2)?.into() })
     }
@@ -102,19 +103,20 @@ impl User {
 pub(super) fn chown_recursive(dirs: &[&Path], user: &str) -> anyhow::Result<()> {
     let dirs = dirs.iter().filter_map(|dir| dir.to_str());
     let (options, owner) = (["--recursive", "--no-dereference", "--"], format!("{user}:"));
-    run("chown", &options.into_iter().chain([&*owner]).chain(dirs).collect::<Vec<_>>())
+    run_tool("chown", &options.into_iter().chain([&*owner]).chain(dirs).collect::<Vec<_>>())
 }
 
 /// Returns the disk space that a directory uses, in bytes.
 pub(super) fn disk_usage(dir: &Path) -> anyhow::Result<u64> {
-    let message = output("du", &["--summarize", "--block-size=1", "--", &dir.display().to_string()]);
+    let message = command_output("du", &["--summarize", "--block-size=1", "--", &dir.display().to_string()]);
     let bytes = message.as_deref().and_then(|message| message.split_whitespace().next()?.parse().ok());
     bytes.with_context(|| format!("cannot determine the size of {}", dir.display()))
 }
 
 /// Copies a file or a directory tree. There is no timeout, because a cache can be large.
-pub(super) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let output = tool("cp", &["--archive", "--"]).args([from, to]).stdin(Stdio::null()).output().context("cp")?;
+pub(super) fn copy_tree(from: &Path, to: &Path) -> anyhow::Result<()> {
+    let output =
+        tool_command("cp", &["--archive", "--"]).args([from, to]).stdin(Stdio::null()).output().context("cp")?;
     if !output.status.success() {
         bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
     }
@@ -124,19 +126,19 @@ pub(super) fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
 /// The `PATH` for system tools. After a plain `su`, the inherited `PATH` may lack the tools that manage users.
 const TOOL_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 
-fn tool(program: &str, arguments: &[&str]) -> Command {
+fn tool_command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
     command.args(arguments).env("PATH", TOOL_PATH);
     command
 }
 
 /// Runs a system tool and returns its standard output, or `None` if the tool is missing or fails.
-pub(super) fn output(program: &str, arguments: &[&str]) -> Option<String> {
-    let output = tool(program, arguments).stdin(Stdio::null()).output().ok()?;
+pub(super) fn command_output(program: &str, arguments: &[&str]) -> Option<String> {
+    let output = tool_command(program, arguments).stdin(Stdio::null()).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-pub(super) fn has(program: &str) -> bool {
+pub(super) fn is_tool_installed(program: &str) -> bool {
     TOOL_PATH.split(':').any(|dir| Path::new(dir).join(program).exists())
 }
 
@@ -145,9 +147,10 @@ pub(super) fn has(program: &str) -> bool {
 /// # Errors
 /// Fails if the tool is missing, times out or exits with an error. In the last case, the message includes the tool's
 /// standard error.
-pub(super) fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
+pub(super) fn run_tool(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let line = || format!("{program} {}", arguments.join(" "));
-    let output = process::run(&mut tool(program, arguments), TIMEOUT).with_context(line)?;
+    let output =
+        process::run_with_timeout(&mut tool_command(program, arguments), COMMAND_TIMEOUT).with_context(line)?;
     if !output.status.success() {
         bail!("{}: {}", line(), String::from_utf8_lossy(&output.stderr).trim());
     }

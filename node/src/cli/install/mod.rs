@@ -18,16 +18,16 @@ use rustix::fs::Mode;
 use super::{doctor, site};
 use crate::config::{Config, LoadedConfig};
 use crate::server::setup;
-pub(super) use files::UNIT;
-use files::{BINARY, ReplacedFiles};
-use machine::{PackageManager, User, output, run};
+pub(super) use files::UNIT_PATH;
+use files::{BINARY_PATH, ReplacedFiles};
+use machine::{PackageManager, User, command_output, run_tool};
 use takeover::{Takeover, UserNode};
 
-const SERVICE: &str = "imirror.service";
-const SOCKET: &str = "imirror.socket";
+const SERVICE_UNIT: &str = "imirror.service";
+const SOCKET_UNIT: &str = "imirror.socket";
 
 /// The service's configuration, state and cache directories.
-const DIRS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imirror"];
+const SERVICE_DIRS: [&str; 3] = ["/etc/imirror", "/var/lib/imirror", "/var/cache/imirror"];
 
 #[derive(Debug, Args)]
 pub(super) struct InstallArgs {
@@ -70,10 +70,10 @@ struct PreviousState {
 impl PreviousState {
     fn capture(loaded: LoadedConfig) -> Self {
         Self {
-            is_installed: Path::new(UNIT).exists(),
+            is_installed: Path::new(UNIT_PATH).exists(),
             token: loaded.config.site.token,
-            has_user: User::look_up(machine::USER).is_some(),
-            dirs: DIRS.into_iter().filter(|dir| Path::new(dir).exists()).collect(),
+            has_user: User::look_up(machine::SERVICE_USER).is_some(),
+            dirs: SERVICE_DIRS.into_iter().filter(|dir| Path::new(dir).exists()).collect(),
         }
     }
 
@@ -84,21 +84,21 @@ impl PreviousState {
         load: impl Fn() -> anyhow::Result<LoadedConfig>,
     ) -> anyhow::Result<()> {
         if !self.is_installed {
-            disable()?;
+            disable_service()?;
         }
         if let Some(takeover) = takeover {
-            stop()?;
+            stop_service()?;
             takeover.roll_back()?;
         }
         replaced.roll_back()?;
-        run("systemctl", &["daemon-reload"])?;
+        run_tool("systemctl", &["daemon-reload"])?;
         if let Some(token) = &self.token {
             site::save_joined_token(&load()?, token)?;
         }
         if self.is_installed {
-            return run("systemctl", &["restart", SERVICE]);
+            return run_tool("systemctl", &["restart", SERVICE_UNIT]);
         }
-        remove_dirs(DIRS.into_iter().filter(|dir| !self.dirs.contains(dir)))?;
+        remove_dirs(SERVICE_DIRS.into_iter().filter(|dir| !self.dirs.contains(dir)))?;
         if self.has_user { Ok(()) } else { remove_user().map(drop) }
     }
 }
@@ -114,7 +114,7 @@ pub(super) fn install(
         files::install_under(root, command).with_context(|| format!("cannot write to {}", root.display()))?;
         return Ok(String::new());
     }
-    machine::check()?;
+    machine::check_installable()?;
     let packager = PackageManager::detect();
     if let Some(packager) = packager.filter(|_| options.take_over.is_none()) {
         bail!(
@@ -137,18 +137,18 @@ pub(super) fn install(
     let (previous, mut replaced, mut takeover) = (PreviousState::capture(loaded), ReplacedFiles::default(), None);
     let mut install = || {
         if let Some(user_node) = &user_node {
-            stop()?;
+            stop_service()?;
             takeover = Some(user_node.hand_over()?);
         }
         if packager.is_none() {
             install_files(command, &mut replaced)?;
         }
-        start(&load, token.as_ref(), options.node)
+        start_service(&load, token.as_ref(), options.node)
     };
     match install() {
         Ok(()) => {
             let more = [takeover.map(Takeover::commit), left.map(|user| options.takeover_hint(&user) + "\n")];
-            Ok(summary(&load()?, token.as_ref(), &more.into_iter().flatten().collect::<String>()))
+            Ok(installation_summary(&load()?, token.as_ref(), &more.into_iter().flatten().collect::<String>()))
         }
         Err(error) => {
             previous
@@ -163,7 +163,7 @@ pub(super) fn install(
 /// there is no terminal to confirm the takeover, the second value is its user's name instead.
 fn choose_takeover(options: &InstallArgs, has_node: bool) -> anyhow::Result<(Option<UserNode>, Option<String>)> {
     if let Some(user) = &options.take_over {
-        return Ok((Some(UserNode::of(user)?), None));
+        return Ok((Some(UserNode::for_user(user)?), None));
     }
     let Some(found) = (!has_node).then(UserNode::find).flatten() else { return Ok((None, None)) };
     Ok(match found.confirm_takeover() {
@@ -177,7 +177,7 @@ fn choose_takeover(options: &InstallArgs, has_node: bool) -> anyhow::Result<(Opt
 fn install_files(command: &Command, replaced: &mut ReplacedFiles) -> anyhow::Result<()> {
     let has_ufw = Path::new("/etc/ufw").exists();
     let mut paths = Vec::new();
-    for (path, bytes) in files::all(command).context("cannot read the imirror binary")? {
+    for (path, bytes) in files::files_to_install(command).context("cannot read the imirror binary")? {
         if path.starts_with("/etc/ufw") && !has_ufw {
             continue;
         }
@@ -188,33 +188,34 @@ fn install_files(command: &Command, replaced: &mut ReplacedFiles) -> anyhow::Res
     // A failure is ignored, because files usually inherit the correct SELinux label from their directory.
     if Path::new("/sys/fs/selinux/enforce").exists() {
         let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
-        let _ = run("restorecon", &paths);
+        let _ = run_tool("restorecon", &paths);
     }
     Ok(())
 }
 
 /// Creates the service account and the directories, joins the site if there is a token, and starts the service. Returns
 /// when the service is ready.
-fn start(
+fn start_service(
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
     token: Option<&Token>,
     node: Option<SocketAddr>,
 ) -> anyhow::Result<()> {
-    run("systemd-sysusers", &["imirror.conf"])?;
-    run("systemd-tmpfiles", &["--create", "imirror.conf"])?;
+    run_tool("systemd-sysusers", &["imirror.conf"])?;
+    run_tool("systemd-tmpfiles", &["--create", "imirror.conf"])?;
     // A failure is ignored, because kernel settings can be read-only in a container and the node works without them.
-    let _ = run("/usr/lib/systemd/systemd-sysctl", &["10-imirror.conf"]);
+    let _ = run_tool("/usr/lib/systemd/systemd-sysctl", &["10-imirror.conf"]);
     // If root has run a node manually, the state and cache directories contain files that belong to root.
-    machine::chown_recursive(&DIRS[1..].iter().map(Path::new).collect::<Vec<_>>(), machine::USER)?;
-    run("systemctl", &["daemon-reload"])?;
+    machine::chown_recursive(&SERVICE_DIRS[1..].iter().map(Path::new).collect::<Vec<_>>(), machine::SERVICE_USER)?;
+    run_tool("systemctl", &["daemon-reload"])?;
     if let Some(token) = token {
         let loaded = load()?;
         site::save_joined_token(&loaded, token)?;
         node.map_or(Ok(()), |node| site::save_peer_address(&loaded, node))?;
     }
-    run("systemctl", &["enable", SERVICE])?;
-    run("systemctl", &["restart", SERVICE]).map_err(|error| {
-        let log = output("journalctl", &["--unit", SERVICE, "--lines", "5", "--output", "cat", "--no-pager"]);
+    run_tool("systemctl", &["enable", SERVICE_UNIT])?;
+    run_tool("systemctl", &["restart", SERVICE_UNIT]).map_err(|error| {
+        let log =
+            command_output("journalctl", &["--unit", SERVICE_UNIT, "--lines", "5", "--output", "cat", "--no-pager"]);
         error.context(format!("the service failed to start:\n{}", log.unwrap_or_default().trim()))
     })
 }
@@ -230,11 +231,11 @@ fn check_port(config: &Config, options: &InstallArgs) -> anyhow::Result<()> {
 
 /// Returns whether the service or its socket unit is active. `systemctl is-active` succeeds if either one is.
 fn is_active() -> bool {
-    output("systemctl", &["is-active", SERVICE, SOCKET]).is_some()
+    command_output("systemctl", &["is-active", SERVICE_UNIT, SOCKET_UNIT]).is_some()
 }
 
 /// Returns the summary that is printed after a successful installation, including the next steps.
-fn summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str) -> String {
+fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str) -> String {
     let address = super::local_address(loaded);
     let site = token.map_or_else(String::new, |token| format!(" and part of site {}", token.site_id()));
     let findings = doctor::run_checks(&loaded.config);
@@ -257,23 +258,25 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
     if let Some(packager) = PackageManager::detect() {
         bail!("imirror was installed from a package. To remove it, run {}", packager.remove());
     }
-    if !Path::new(BINARY).exists() && !Path::new(UNIT).exists() {
+    if !Path::new(BINARY_PATH).exists() && !Path::new(UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
     }
-    disable()?;
-    for path in
-        files::all(command)?.into_iter().map(|(path, _)| path).filter(|path| !keep || !path.starts_with(DIRS[0]))
+    disable_service()?;
+    for path in files::files_to_install(command)?
+        .into_iter()
+        .map(|(path, _)| path)
+        .filter(|path| !keep || !path.starts_with(SERVICE_DIRS[0]))
     {
         files::remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
-    run("systemctl", &["daemon-reload"])?;
+    run_tool("systemctl", &["daemon-reload"])?;
     if keep {
         return Ok(format!(
             "imirror was removed. Its data remains in {}. Delete these directories, or install imirror again to reuse them.\n",
-            DIRS.join(", ")
+            SERVICE_DIRS.join(", ")
         ));
     }
-    remove_dirs(DIRS)?;
+    remove_dirs(SERVICE_DIRS)?;
     Ok(match remove_user()? {
         true => "imirror was removed, including its configuration, identity and cache.\n".into(),
         false => "imirror was removed. The user `imirror` remains because this system has no userdel command.\n".into(),
@@ -281,12 +284,16 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
 }
 
 /// Stops and disables the service and its socket, if they are installed.
-fn disable() -> anyhow::Result<()> {
-    if Path::new(UNIT).exists() { run("systemctl", &["disable", "--now", SOCKET, SERVICE]) } else { Ok(()) }
+fn disable_service() -> anyhow::Result<()> {
+    if Path::new(UNIT_PATH).exists() {
+        run_tool("systemctl", &["disable", "--now", SOCKET_UNIT, SERVICE_UNIT])
+    } else {
+        Ok(())
+    }
 }
 
-fn stop() -> anyhow::Result<()> {
-    if Path::new(UNIT).exists() { run("systemctl", &["stop", SOCKET, SERVICE]) } else { Ok(()) }
+fn stop_service() -> anyhow::Result<()> {
+    if Path::new(UNIT_PATH).exists() { run_tool("systemctl", &["stop", SOCKET_UNIT, SERVICE_UNIT]) } else { Ok(()) }
 }
 
 fn remove_dirs(dirs: impl IntoIterator<Item = &'static str>) -> anyhow::Result<()> {
@@ -299,9 +306,9 @@ fn remove_dirs(dirs: impl IntoIterator<Item = &'static str>) -> anyhow::Result<(
 /// Removes the service account and its group, and returns whether the account is gone. Minimal systems lack `userdel`,
 /// so there the account remains and the next installation reuses it.
 fn remove_user() -> anyhow::Result<bool> {
-    let is_there = User::look_up(machine::USER).is_some();
-    if is_there && machine::has("userdel") {
-        run("userdel", &[machine::USER])?;
+    let is_there = User::look_up(machine::SERVICE_USER).is_some();
+    if is_there && machine::is_tool_installed("userdel") {
+        run_tool("userdel", &[machine::SERVICE_USER])?;
         return Ok(true);
     }
     Ok(!is_there)

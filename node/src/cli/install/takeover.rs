@@ -13,18 +13,18 @@ use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Signal, kill_process};
 
 use super::machine::{self, User};
-use crate::cli::screen::bytes;
+use crate::cli::screen::format_bytes;
 use crate::os::disk;
 
 /// The service's state and cache directories, each with its counterpart relative to a user's home directory.
-const DIRS: [(&str, &str); 2] =
+const SERVICE_DIRS: [(&str, &str); 2] =
     [("/var/lib/imirror", ".local/state/imirror"), ("/var/cache/imirror", ".cache/imirror")];
 
 /// The subdirectory that holds the previous contents of each service directory until the takeover has succeeded.
 const BACKUP_DIR: &str = ".before";
 
 /// How long to wait for a node to exit after SIGTERM. The node first gives its clients ten seconds to finish.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the name of an unprivileged user whose node is running on this machine, if there is one.
@@ -32,7 +32,11 @@ pub(in crate::cli) fn user_of_running_node() -> Option<String> {
     let sessions = fs::read_dir("/run/user").into_iter().flatten().flatten();
     let users = sessions.filter_map(|session| User::look_up(session.file_name().to_str()?));
     // Also check the calling user, who has no directory in /run/user without a login session, as happens after `su`.
-    users.chain(invoking_user()).filter(|user| user.id != 0).find(|user| process(user).is_some()).map(|user| user.name)
+    users
+        .chain(invoking_user())
+        .filter(|user| user.id != 0)
+        .find(|user| node_process_of_user(user).is_some())
+        .map(|user| user.name)
 }
 
 /// Returns the user who ran this program through sudo or doas.
@@ -41,26 +45,26 @@ fn invoking_user() -> Option<User> {
 }
 
 /// Returns the process credentials of the node that `user` started manually, read from its control socket.
-fn process(user: &User) -> Option<UCred> {
-    let sockets = [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(DIRS[0].1)];
-    let peers = sockets.into_iter().filter_map(|dir| peer(&dir.join("control.sock")));
+fn node_process_of_user(user: &User) -> Option<UCred> {
+    let sockets = [PathBuf::from(format!("/run/user/{}/imirror", user.id)), user.home.join(SERVICE_DIRS[0].1)];
+    let peers = sockets.into_iter().filter_map(|dir| socket_peer_credentials(&dir.join("control.sock")));
     peers.into_iter().find(|peer| peer.uid.as_raw() == user.id)
 }
 
-fn peer(socket: &Path) -> Option<UCred> {
+fn socket_peer_credentials(socket: &Path) -> Option<UCred> {
     socket_peercred(UnixStream::connect(socket).ok()?).ok()
 }
 
 /// Stops a node that root started manually, because it uses the same directories as the service.
 pub(super) fn stop_root_node(socket: &Path) -> anyhow::Result<()> {
-    peer(socket).map_or(Ok(()), |peer| stop_node(&peer, Path::new(DIRS[0].0)))
+    socket_peer_credentials(socket).map_or(Ok(()), |peer| stop_node(&peer, Path::new(SERVICE_DIRS[0].0)))
 }
 
 /// Sends SIGTERM to a node and waits for it to exit, which releases the lock on its state directory.
 fn stop_node(node: &UCred, state: &Path) -> anyhow::Result<()> {
     kill_process(node.pid, Signal::TERM).context("cannot stop the running node")?;
     let state = File::open(state).with_context(|| format!("cannot open {}", state.display()))?;
-    for _ in 0..TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+    for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
         if !matches!(state.try_lock(), Err(TryLockError::WouldBlock)) {
             return Ok(());
         }
@@ -77,9 +81,9 @@ impl UserNode {
     ///
     /// # Errors
     /// Fails if the user does not exist or has never run a node.
-    pub(super) fn of(name: &str) -> anyhow::Result<Self> {
+    pub(super) fn for_user(name: &str) -> anyhow::Result<Self> {
         let user = User::look_up(name).with_context(|| format!("there is no user `{name}` on this machine"))?;
-        let state = user.home.join(DIRS[0].1);
+        let state = user.home.join(SERVICE_DIRS[0].1);
         // Reject symbolic links, because they could point to files that do not belong to this user.
         let is_his = fs::symlink_metadata(&state).is_ok_and(|state| state.is_dir() && state.uid() == user.id);
         if !is_his || !state.join("node.key").exists() {
@@ -91,7 +95,7 @@ impl UserNode {
     /// Finds the node of the user who started the installation, or else that of a user whose node is running.
     pub(super) fn find() -> Option<Self> {
         let users = invoking_user().map(|user| user.name).into_iter().chain(user_of_running_node());
-        users.into_iter().find_map(|name| Self::of(&name).ok())
+        users.into_iter().find_map(|name| Self::for_user(&name).ok())
     }
 
     pub(super) fn user(&self) -> &str {
@@ -115,13 +119,13 @@ impl UserNode {
     /// rolled back until [`Takeover::commit`] is called.
     pub(super) fn hand_over(&self) -> anyhow::Result<Takeover> {
         let home = &self.0.home;
-        if let Some(node) = process(&self.0) {
-            stop_node(&node, &home.join(DIRS[0].1))?;
+        if let Some(node) = node_process_of_user(&self.0) {
+            stop_node(&node, &home.join(SERVICE_DIRS[0].1))?;
         }
         let mut takeover = Takeover { user: self.0.clone(), moves: Vec::new() };
-        let moved = DIRS.iter().try_for_each(|(to, _)| takeover.back_up(Path::new(to)));
+        let moved = SERVICE_DIRS.iter().try_for_each(|(to, _)| takeover.back_up(Path::new(to)));
         match moved.and_then(|()| {
-            DIRS.iter().try_for_each(|(to, from)| takeover.move_contents(&home.join(from), Path::new(to)))
+            SERVICE_DIRS.iter().try_for_each(|(to, from)| takeover.move_contents(&home.join(from), Path::new(to)))
         }) {
             Ok(()) => Ok(takeover),
             Err(error) => {
@@ -151,7 +155,7 @@ impl Takeover {
         let backup = dir.join(BACKUP_DIR);
         // An interrupted installation may have left this directory behind.
         let _ = fs::remove_dir_all(&backup);
-        let had = entries(dir)?;
+        let had = dir_entries(dir)?;
         fs::create_dir_all(&backup).with_context(|| format!("cannot create {}", backup.display()))?;
         for from in had {
             let to = backup.join(from.file_name().unwrap_or_default());
@@ -164,12 +168,12 @@ impl Takeover {
     /// Moves the contents of one of the user's directories into `to`. A missing directory counts as empty.
     fn move_contents(&mut self, dir: &Path, to: &Path) -> anyhow::Result<()> {
         check_disk_space(dir, to)?;
-        for from in entries(dir)? {
+        for from in dir_entries(dir)? {
             let to = to.join(from.file_name().unwrap_or_default());
             let is_copy = fs::rename(&from, &to).is_err();
             self.moves.push(MovedFile { from: from.clone(), to: to.clone(), is_copy });
             if is_copy {
-                machine::copy(&from, &to)?;
+                machine::copy_tree(&from, &to)?;
             }
         }
         Ok(())
@@ -179,8 +183,8 @@ impl Takeover {
     /// the user.
     pub(super) fn commit(self) -> String {
         let copied = self.moves.into_iter().filter(|moved| moved.is_copy).map(|moved| moved.from);
-        let emptied = DIRS.iter().map(|(_, from)| self.user.home.join(from));
-        let backup = DIRS.iter().map(|(to, _)| Path::new(to).join(BACKUP_DIR));
+        let emptied = SERVICE_DIRS.iter().map(|(_, from)| self.user.home.join(from));
+        let backup = SERVICE_DIRS.iter().map(|(to, _)| Path::new(to).join(BACKUP_DIR));
         copied.chain(emptied).chain(backup).for_each(|path| drop(remove(&path)));
         let (name, settings) = (&self.user.name, self.user.home.join(".config/imirror"));
         let settings = match settings.exists() {
@@ -199,7 +203,7 @@ impl Takeover {
             let is_back = if is_copy { remove(&to) } else { fs::rename(&to, &from) };
             is_back.with_context(|| format!("cannot move {} back to {}", to.display(), from.display()))?;
         }
-        for (to, from) in DIRS {
+        for (to, from) in SERVICE_DIRS {
             let _ = fs::remove_dir(Path::new(to).join(BACKUP_DIR));
             let his = self.user.home.join(from);
             if his.exists() {
@@ -210,7 +214,7 @@ impl Takeover {
     }
 }
 
-fn entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn dir_entries(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let read = || fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>();
     match read() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -228,9 +232,9 @@ fn remove(path: &Path) -> io::Result<()> {
 fn check_disk_space(from: &Path, to: &Path) -> anyhow::Result<()> {
     let device = |path: &Path| fs::metadata(path).map(|dir| dir.dev()).ok();
     let (Some(old), Some(new)) = (device(from), device(to)) else { return Ok(()) };
-    let (needed, free) = if old == new { (0, 0) } else { (machine::disk_usage(from)?, disk::space(to)?.free) };
+    let (needed, free) = if old == new { (0, 0) } else { (machine::disk_usage(from)?, disk::disk_space(to)?.free) };
     if needed > free {
-        let (needed, free) = (bytes(needed), bytes(free));
+        let (needed, free) = (format_bytes(needed), format_bytes(free));
         bail!(
             "{} needs {needed}, but {} has only {free} available. Free some disk space, or install without taking \
              over the cache.",

@@ -5,7 +5,7 @@ const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
 /// Formats the status for an 80-column terminal, and asserts that every line fits.
 fn rendered(status: &Status, health: &Health) -> String {
-    let text = screen(status, health, NOW, 80);
+    let text = format_status(status, health, NOW, 80);
     for line in text.lines() {
         assert!(line.chars().count() <= 80, "{line}");
     }
@@ -33,7 +33,7 @@ fn a_new_node() {
 }
 
 /// Returns a status that fills every section, with more entries than fit on the screen.
-fn busy() -> (Status, Health) {
+fn busy_node_status() -> (Status, Health) {
     let mut status = Status::example();
     for i in 2..=9 {
         let mut node = status.site.nodes[0].clone();
@@ -79,7 +79,7 @@ fn busy() -> (Status, Health) {
 
 #[test]
 fn a_busy_site_in_trouble() {
-    let (status, health) = busy();
+    let (status, health) = busy_node_status();
     let text = rendered(&status, &health);
     assert!(text.lines().count() <= 40, "{}", text.lines().count());
     insta::assert_snapshot!(text);
@@ -87,7 +87,7 @@ fn a_busy_site_in_trouble() {
 
 #[test]
 fn lines_are_not_truncated_without_a_terminal() {
-    let (status, health) = busy();
-    let text = screen(&status, &health, NOW, usize::MAX);
+    let (status, health) = busy_node_status();
+    let text = format_status(&status, &health, NOW, usize::MAX);
     assert!(text.contains("and a long story about it\n") && !text.contains("..\n"), "{text}");
 }

@@ -12,9 +12,9 @@ use ratatui::widgets::{Clear, Paragraph, Sparkline};
 
 use super::model::{Model, Panel, PanelState, Snapshot};
 use super::sheet::{Column, Severity, Sheet};
-use crate::cli::screen::{bytes, duration, percent, truncate};
+use crate::cli::screen::{format_bytes, format_duration, format_percent, truncate};
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::Span;
+use crate::telemetry::history::TimeSpan;
 use crate::telemetry::status::PersistentTotals;
 
 /// The minimum terminal size for a readable screen.
@@ -48,7 +48,7 @@ impl Theme {
         if self.is_coloured { Style::new().fg(colour) } else { Style::new() }
     }
 
-    fn tone(self, tone: Severity) -> Style {
+    fn severity_style(self, tone: Severity) -> Style {
         match tone {
             Severity::Plain => Style::new(),
             Severity::Good => self.colour(Color::Green),
@@ -58,7 +58,7 @@ impl Theme {
     }
 
     fn bars(self) -> bar::Set<'static> {
-        const ASCII: bar::Set<'static> = bar::Set {
+        const ASCII_BARS: bar::Set<'static> = bar::Set {
             empty: " ",
             one_eighth: ".",
             one_quarter: ".",
@@ -69,12 +69,12 @@ impl Theme {
             seven_eighths: "*",
             full: "#",
         };
-        if self.is_unicode { bar::NINE_LEVELS } else { ASCII }
+        if self.is_unicode { bar::NINE_LEVELS } else { ASCII_BARS }
     }
 }
 
 const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
-const QUIET: Style = Style::new().add_modifier(Modifier::DIM);
+const DIM: Style = Style::new().add_modifier(Modifier::DIM);
 const REVERSED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
 /// Draws the whole screen.
@@ -84,7 +84,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
         let text = format!("Window too small: need {WIDTH_MIN}x{HEIGHT_MIN}");
         return frame.render_widget(Paragraph::new(text), area);
     }
-    let problem = problems(model, now);
+    let problem = problem_lines(model, now);
     let rows_of_bars = match area.height {
         0..16 => 0,
         16..34 => 1,
@@ -104,42 +104,43 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
     ])
     .areas(area);
     let lines: Vec<Line<'_>> =
-        problem.into_iter().map(|line| Line::styled(line, theme.tone(Severity::Bad).patch(BOLD))).collect();
+        problem.into_iter().map(|line| Line::styled(line, theme.severity_style(Severity::Bad).patch(BOLD))).collect();
     frame.render_widget(Paragraph::new(lines), trouble_area);
-    frame.render_widget(header(model, now, theme), head);
-    frame.render_widget(Line::styled(KEYS, QUIET), foot);
+    frame.render_widget(header_line(model, now, theme), head);
+    frame.render_widget(Line::styled(KEY_HINTS, DIM), foot);
     if let Some(snapshot) = &model.latest {
-        frame.render_widget(Paragraph::new(statistics(snapshot, usize::from(area.width))), figures_area);
-        chart(frame, chart_area, snapshot, model.span(), theme);
-        frame.render_widget(tabs(model, snapshot), tabs_area);
-        panels(frame, panels_area, detail, model, snapshot, now, theme);
+        frame.render_widget(Paragraph::new(statistics_lines(snapshot, usize::from(area.width))), figures_area);
+        draw_chart(frame, chart_area, snapshot, model.span(), theme);
+        frame.render_widget(tab_line(model, snapshot), tabs_area);
+        draw_panels(frame, panels_area, detail, model, snapshot, now, theme);
     }
     if model.shows_help {
-        help(frame, area);
+        draw_help(frame, area);
     }
 }
 
-const KEYS: &str = "q quit  tab panel  up/down row  s sort  r reverse  t time  ? help";
+const KEY_HINTS: &str = "q quit  tab panel  up/down row  s sort  r reverse  t time  ? help";
 
-fn header(model: &Model, now: Timestamp, theme: Theme) -> Line<'static> {
+fn header_line(model: &Model, now: Timestamp, theme: Theme) -> Line<'static> {
     let state = match (&model.lost, &model.latest) {
-        (Some(_), _) => Words::styled("no response", theme.tone(Severity::Bad).patch(BOLD)),
-        (None, Some(_)) => Words::styled("live", theme.tone(Severity::Good)),
+        (Some(_), _) => Words::styled("no response", theme.severity_style(Severity::Bad).patch(BOLD)),
+        (None, Some(_)) => Words::styled("live", theme.severity_style(Severity::Good)),
         (None, None) => Words::raw("connecting"),
     };
     let Some(snapshot) = &model.latest else { return Line::from(vec![Words::styled("imirror  ", BOLD), state]) };
     let node = &snapshot.status.node;
-    let rest = format!("  imirror {}  {}  up {}  ", node.version, node.address, duration(now.since(node.started)));
+    let rest =
+        format!("  imirror {}  {}  up {}  ", node.version, node.address, format_duration(now.since(node.started)));
     Line::from(vec![Words::styled(node.name.clone(), BOLD), Words::raw(rest), state])
 }
 
 /// Returns the warning lines for problems that need an administrator's attention.
-fn problems(model: &Model, now: Timestamp) -> Vec<String> {
+fn problem_lines(model: &Model, now: Timestamp) -> Vec<String> {
     const LINES_MAX: usize = 3;
     let mut lines = Vec::new();
     if let Some((since, why)) = &model.lost {
         let old = if model.latest.is_some() { "the data below is out of date; " } else { "" };
-        lines.push(format!("NO RESPONSE for {}; {old}retrying every second", duration(now.since(*since))));
+        lines.push(format!("NO RESPONSE for {}; {old}retrying every second", format_duration(now.since(*since))));
         lines.push(why.clone());
     }
     if let Some(snapshot) = &model.latest {
@@ -147,7 +148,9 @@ fn problems(model: &Model, now: Timestamp) -> Vec<String> {
         let others = snapshot.status.degraded_peers();
         lines.extend(others.into_iter().map(|(node, reason)| format!("DEGRADED: {node}: {reason}")));
         let gone = snapshot.status.site.gone.iter();
-        lines.extend(gone.map(|it| format!("GONE for {}: {}", duration(Duration::from_secs(it.seconds)), it.name)));
+        lines.extend(
+            gone.map(|it| format!("GONE for {}: {}", format_duration(Duration::from_secs(it.seconds)), it.name)),
+        );
         lines.extend(snapshot.health.unreachable.iter().map(|host| format!("UNREACHABLE: {host}")));
     }
     lines.truncate(LINES_MAX);
@@ -155,28 +158,38 @@ fn problems(model: &Model, now: Timestamp) -> Vec<String> {
 }
 
 /// Formats the summary statistics as three lines of two columns.
-fn statistics(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
+fn statistics_lines(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
     let (cache, site) = (&snapshot.status.cache, &snapshot.status.site);
     let PersistentTotals { today, total, .. } = snapshot.status.site.history;
     let time = today.time_saved().filter(|time| time.as_secs() > 0);
-    let time = time.map_or_else(String::new, |time| format!(" ({})", duration(time)));
+    let time = time.map_or_else(String::new, |time| format!(" ({})", format_duration(time)));
     let stored: u64 = site.nodes.iter().map(|node| node.bytes).sum();
     let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len().max(1) as f64;
     let alive = site.nodes.iter().filter(|node| node.state == "alive").count();
     let figures = [
-        ("Saved today", format!("{}{time}", bytes(today.bytes_saved))),
-        ("Hits today", format!("{} of {} requests", percent(today.hit_ratio()), today.hits + today.misses)),
-        ("Total saved", format!("{} ({})", bytes(total.bytes_saved), percent(total.byte_hit_ratio()))),
-        ("Bytes today", format!("{} of {} to clients", percent(today.byte_hit_ratio()), bytes(today.bytes_to_clients))),
-        ("Local cache", format!("{} of {}", bytes(cache.bytes), bytes(cache.limit_bytes))),
-        ("Site", format!("{alive}/{} up, load {}, {}", site.nodes.len(), percent(Some(load)), bytes(stored))),
+        ("Saved today", format!("{}{time}", format_bytes(today.bytes_saved))),
+        ("Hits today", format!("{} of {} requests", format_percent(today.hit_ratio()), today.hits + today.misses)),
+        ("Total saved", format!("{} ({})", format_bytes(total.bytes_saved), format_percent(total.byte_hit_ratio()))),
+        (
+            "Bytes today",
+            format!(
+                "{} of {} to clients",
+                format_percent(today.byte_hit_ratio()),
+                format_bytes(today.bytes_to_clients)
+            ),
+        ),
+        ("Local cache", format!("{} of {}", format_bytes(cache.bytes), format_bytes(cache.limit_bytes))),
+        (
+            "Site",
+            format!("{alive}/{} up, load {}, {}", site.nodes.len(), format_percent(Some(load)), format_bytes(stored)),
+        ),
     ];
     let half = width / 2;
     let figure = |(column, (name, text)): (usize, &(&str, String))| {
         let room = half.saturating_sub(13);
         // Shorten the first column by one character to leave a gap before the second.
         let text = truncate(text, room.saturating_sub(usize::from(column == 0)));
-        vec![Words::styled(format!("{name:<13}"), QUIET), Words::raw(format!("{text:<room$}"))]
+        vec![Words::styled(format!("{name:<13}"), DIM), Words::raw(format!("{text:<room$}"))]
     };
     figures.chunks(2).map(|pair| pair.iter().enumerate().flat_map(figure).collect::<Vec<_>>().into()).collect()
 }
@@ -189,20 +202,20 @@ const SOURCES: [(&str, Color); 4] =
 const NAME_WIDTH: u16 = 10;
 const RATE_WIDTH: u16 = 13;
 
-fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, theme: Theme) {
+fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: TimeSpan, theme: Theme) {
     if area.height == 0 {
         return;
     }
     let [title, body] = Layout::vertical([Constraint::Length(1), Constraint::Min(0)]).areas(area);
     let span = match wanted {
-        Span::Hour => "the last hour",
-        Span::Days => "the last two days",
-        Span::Month => "the last month",
+        TimeSpan::Hour => "the last hour",
+        TimeSpan::Days => "the last two days",
+        TimeSpan::Month => "the last month",
     };
     let [words, now_title, peak_title] = split_chart_row(title);
     frame.render_widget(Line::styled(format!("Traffic by source, {span}"), BOLD), words);
-    frame.render_widget(Line::styled("NOW", QUIET).right_aligned(), now_title);
-    frame.render_widget(Line::styled("PEAK", QUIET).right_aligned(), peak_title);
+    frame.render_widget(Line::styled("NOW", DIM).right_aligned(), now_title);
+    frame.render_widget(Line::styled("PEAK", DIM).right_aligned(), peak_title);
     // Draw nothing until data for the selected span arrives, because the old data would not match the title.
     if snapshot.span != wanted {
         return;
@@ -215,7 +228,7 @@ fn chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Span, t
         let [label, bars] = Layout::horizontal([Constraint::Length(NAME_WIDTH), Constraint::Min(0)]).areas(bars);
         let bottom = |area: Rect| Rect { y: area.bottom().saturating_sub(1), height: area.height.min(1), ..area };
         frame.render_widget(Line::raw(name), bottom(label));
-        let rate = |bytes_a_second: u64| format!("{}/s", bytes(bytes_a_second));
+        let rate = |bytes_a_second: u64| format!("{}/s", format_bytes(bytes_a_second));
         let latest = rates.last().copied().flatten().map_or_else(|| "-".into(), rate);
         let highest = rates.iter().flatten().max().copied();
         frame.render_widget(Line::raw(latest).right_aligned(), bottom(now));
@@ -249,7 +262,7 @@ fn resampled(rates: &[Option<u64>], width: usize) -> Vec<Option<u64>> {
     (0..width).map(mean).collect()
 }
 
-fn tabs(model: &Model, snapshot: &Snapshot) -> Line<'static> {
+fn tab_line(model: &Model, snapshot: &Snapshot) -> Line<'static> {
     let tab = |panel: Panel| {
         let count = match (panel, Sheet::rows(panel, snapshot)) {
             (Panel::Prefetcher, _) | (_, 0) => String::new(),
@@ -264,7 +277,7 @@ fn tabs(model: &Model, snapshot: &Snapshot) -> Line<'static> {
 }
 
 /// Draws the selected panel with the details of its selected row, followed by as many other panels as fit.
-fn panels(
+fn draw_panels(
     frame: &mut Frame<'_>,
     area: Rect,
     detail: Rect,
@@ -275,20 +288,20 @@ fn panels(
 ) {
     /// The lines that an additional panel needs: a gap, a heading, the column titles and one row.
     const HEIGHT_MIN: u16 = 4;
-    let sheet_of = |panel: Panel| Sheet::of(panel, snapshot, now).sorted(model.state_of(panel));
+    let sheet_of = |panel: Panel| Sheet::for_panel(panel, snapshot, now).sorted(model.state_of(panel));
     let below = |area: Rect, used: u16| Rect { y: area.y + used, height: area.height - used, ..area };
     let chosen = sheet_of(model.panel);
     let place = model.state_of(model.panel);
     let mut free = match chosen.lines.len().checked_sub(1) {
         Some(last) => {
             let selected = place.row.min(last);
-            let used = table(frame, area, &chosen, place, Some(selected), theme);
+            let used = draw_table(frame, area, &chosen, place, Some(selected), theme);
             let counted = format!("{}/{}  {}", selected + 1, last + 1, chosen.lines[selected].detail);
-            frame.render_widget(Line::styled(truncate(&counted, usize::from(detail.width)), QUIET), detail);
+            frame.render_widget(Line::styled(truncate(&counted, usize::from(detail.width)), DIM), detail);
             below(area, used)
         }
         None => {
-            frame.render_widget(Line::styled(chosen.empty, QUIET), area);
+            frame.render_widget(Line::styled(chosen.empty, DIM), area);
             below(area, 1)
         }
     };
@@ -300,13 +313,13 @@ fn panels(
         free = below(free, 1);
         frame.render_widget(Line::styled(panel.title(), BOLD), free);
         free = below(free, 1);
-        let used = table(frame, free, &sheet, model.state_of(panel), None, theme);
+        let used = draw_table(frame, free, &sheet, model.state_of(panel), None, theme);
         free = below(free, used);
     }
 }
 
 /// Draws a table and returns the number of lines that it used.
-fn table(
+fn draw_table(
     frame: &mut Frame<'_>,
     area: Rect,
     sheet: &Sheet,
@@ -314,15 +327,16 @@ fn table(
     selected: Option<usize>,
     theme: Theme,
 ) -> u16 {
-    let widths = widths(sheet, place.sort, usize::from(area.width));
-    let mut lines = vec![Line::styled(titles(sheet, &widths, place.sort, place.is_reversed), QUIET)];
+    let widths = column_widths(sheet, place.sort, usize::from(area.width));
+    let mut lines = vec![Line::styled(column_titles(sheet, &widths, place.sort, place.is_reversed), DIM)];
     let room = usize::from(area.height.saturating_sub(1));
     // Scroll so that the selected row is visible, and centred where possible.
     let first = selected.unwrap_or(0).saturating_sub(room / 2).min(sheet.lines.len().saturating_sub(room));
     for (i, line) in sheet.lines.iter().enumerate().skip(first).take(room) {
         let cells = line.cells.iter().zip(sheet.columns).zip(&widths);
-        let cells: Vec<String> = cells.map(|((cell, column), width)| set(cell.text(), *column, *width)).collect();
-        let style = theme.tone(line.severity);
+        let cells: Vec<String> =
+            cells.map(|((cell, column), width)| align_cell(cell.text(), *column, *width)).collect();
+        let style = theme.severity_style(line.severity);
         lines.push(Line::styled(cells.join("  "), if selected == Some(i) { style.patch(REVERSED) } else { style }));
     }
     let used = u16::try_from(lines.len()).unwrap_or(u16::MAX).min(area.height);
@@ -331,7 +345,7 @@ fn table(
 }
 
 /// Returns the width of each column. If the table is too wide, the widest text columns are shrunk first.
-fn widths(sheet: &Sheet, sort: Option<usize>, room: usize) -> Vec<usize> {
+fn column_widths(sheet: &Sheet, sort: Option<usize>, room: usize) -> Vec<usize> {
     let natural = |(i, column): (usize, &Column)| {
         let cells = sheet.lines.iter().map(|line| line.cells[i].text().chars().count());
         let title = column.title().len() + if sort == Some(i) { 2 } else { 0 };
@@ -350,17 +364,17 @@ fn widths(sheet: &Sheet, sort: Option<usize>, room: usize) -> Vec<usize> {
 }
 
 /// Formats the column titles, with a marker on the sort column.
-fn titles(sheet: &Sheet, widths: &[usize], sort: Option<usize>, is_reversed: bool) -> String {
+fn column_titles(sheet: &Sheet, widths: &[usize], sort: Option<usize>, is_reversed: bool) -> String {
     let sign = if is_reversed { " ^" } else { " v" };
     let title = |(i, (column, width)): (usize, (&Column, &usize))| {
         let sign = if sort == Some(i) { sign } else { "" };
-        set(&format!("{}{sign}", column.title()), *column, *width)
+        align_cell(&format!("{}{sign}", column.title()), *column, *width)
     };
     let titles: Vec<String> = sheet.columns.iter().zip(widths).enumerate().map(title).collect();
     titles.join("  ")
 }
 
-fn set(text: &str, column: Column, width: usize) -> String {
+fn align_cell(text: &str, column: Column, width: usize) -> String {
     let text = truncate(text, width);
     match column {
         Column::Text(_) => format!("{text:<width$}"),
@@ -368,7 +382,7 @@ fn set(text: &str, column: Column, width: usize) -> String {
     }
 }
 
-const HELP: [&str; 11] = [
+const HELP_LINES: [&str; 11] = [
     "q, Esc, Ctrl-C      quit",
     "Tab, Left, Right    next or previous panel",
     "1 to 7              go to a panel",
@@ -382,9 +396,9 @@ const HELP: [&str; 11] = [
     "any key             close this help",
 ];
 
-fn help(frame: &mut Frame<'_>, area: Rect) {
-    let width = HELP.iter().map(|line| line.len()).max().unwrap_or(0) as u16 + 4;
-    let height = HELP.len() as u16 + 2;
+fn draw_help(frame: &mut Frame<'_>, area: Rect) {
+    let width = HELP_LINES.iter().map(|line| line.len()).max().unwrap_or(0) as u16 + 4;
+    let height = HELP_LINES.len() as u16 + 2;
     let centred = Rect {
         x: area.x + area.width.saturating_sub(width) / 2,
         y: area.y + area.height.saturating_sub(height) / 2,
@@ -392,7 +406,7 @@ fn help(frame: &mut Frame<'_>, area: Rect) {
         height: height.min(area.height),
     };
     frame.render_widget(Clear, centred);
-    let text: Vec<Line<'_>> = HELP.iter().map(|line| Line::raw(*line)).collect();
+    let text: Vec<Line<'_>> = HELP_LINES.iter().map(|line| Line::raw(*line)).collect();
     let frame_around = ratatui::widgets::Block::bordered().border_set(ratatui::symbols::border::Set {
         top_left: "+",
         top_right: "+",

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use super::{UsageError, control};
 use crate::os::clock::Clock;
 use crate::os::tasks;
-use crate::telemetry::history::Span;
+use crate::telemetry::history::TimeSpan;
 use draw::Theme;
 use model::{Model, Reaction, Snapshot};
 
@@ -27,7 +27,7 @@ use model::{Model, Reaction, Snapshot};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The timeout after which the node is shown as not responding. Polling continues regardless.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the live view until the user quits or a signal arrives.
 pub(super) fn run(socket: &Path) -> anyhow::Result<ExitCode> {
@@ -38,13 +38,14 @@ pub(super) fn run(socket: &Path) -> anyhow::Result<ExitCode> {
     }
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
-    let ended = runtime.block_on(show(socket.to_owned(), Theme::from_environment(|name| std::env::var(name).ok())));
+    let ended =
+        runtime.block_on(run_event_loop(socket.to_owned(), Theme::from_environment(|name| std::env::var(name).ok())));
     // Do not wait for a pending request to the node.
     runtime.shutdown_background();
     ended
 }
 
-async fn show(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
+async fn run_event_loop(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCode> {
     let mut ends = TerminationSignals::new()?;
     let mut screen = FullScreenGuard::open()?;
     let mut keys = EventStream::new();
@@ -125,10 +126,10 @@ impl TerminationSignals {
 
 type PollResult = anyhow::Result<Snapshot>;
 
-fn start_poll(socket: &Path, span: Span) -> JoinHandle<PollResult> {
+fn start_poll(socket: &Path, span: TimeSpan) -> JoinHandle<PollResult> {
     let socket = socket.to_owned();
-    tasks::blocking("ask the node", move || {
-        let get = |path: &str| control::request_with_timeout(&socket, "GET", path, Some(TIMEOUT));
+    tasks::run_blocking("ask the node", move || {
+        let get = |path: &str| control::request_with_timeout(&socket, "GET", path, Some(STATUS_TIMEOUT));
         Ok(Snapshot {
             status: super::parse_response(get("/-/api/status")?)?,
             health: super::parse_response(get("/-/api/health")?)?,

@@ -5,7 +5,7 @@ use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
 use super::sheet::Sheet;
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::{Series, Span};
+use crate::telemetry::history::{Series, TimeSpan};
 use crate::telemetry::status::{Health, Status};
 
 /// The data from one poll of the node.
@@ -14,7 +14,7 @@ pub(super) struct Snapshot {
     pub(super) status: Status,
     pub(super) health: Health,
     /// The time range that `series` covers.
-    pub(super) span: Span,
+    pub(super) span: TimeSpan,
     pub(super) series: Series,
 }
 
@@ -53,7 +53,7 @@ impl Panel {
         }
     }
 
-    fn moved(self, by: isize) -> Self {
+    fn offset_by(self, by: isize) -> Self {
         let panels = Self::ALL.len() as isize;
         Self::ALL[(self as isize + by).rem_euclid(panels) as usize]
     }
@@ -76,7 +76,7 @@ pub(super) struct Model {
     pub(super) lost: Option<(Timestamp, String)>,
     pub(super) panel: Panel,
     panel_states: [PanelState; Panel::ALL.len()],
-    span: Span,
+    span: TimeSpan,
     pub(super) shows_help: bool,
 }
 
@@ -98,7 +98,7 @@ impl Default for Model {
             lost: None,
             panel: Panel::Nodes,
             panel_states: Default::default(),
-            span: Span::Hour,
+            span: TimeSpan::Hour,
             shows_help: false,
         }
     }
@@ -133,8 +133,8 @@ impl Model {
             _ if self.shows_help => self.shows_help = false,
             KeyCode::Char('q') | KeyCode::Esc => return Reaction::Quit,
             KeyCode::Char('?' | 'h') | KeyCode::F(1) => self.shows_help = true,
-            KeyCode::Tab | KeyCode::Right => self.panel = self.panel.moved(1),
-            KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.moved(-1),
+            KeyCode::Tab | KeyCode::Right => self.panel = self.panel.offset_by(1),
+            KeyCode::BackTab | KeyCode::Left => self.panel = self.panel.offset_by(-1),
             KeyCode::Char(digit @ '1'..='7') => self.panel = Panel::ALL[digit as usize - '1' as usize],
             KeyCode::Up | KeyCode::Char('k') => self.move_row(-1),
             KeyCode::Down | KeyCode::Char('j') => self.move_row(1),
@@ -146,9 +146,9 @@ impl Model {
             KeyCode::Char('r') => self.state_mut().is_reversed ^= true,
             KeyCode::Char('t') => {
                 self.span = match self.span {
-                    Span::Hour => Span::Days,
-                    Span::Days => Span::Month,
-                    Span::Month => Span::Hour,
+                    TimeSpan::Hour => TimeSpan::Days,
+                    TimeSpan::Days => TimeSpan::Month,
+                    TimeSpan::Month => TimeSpan::Hour,
                 };
                 return Reaction::Poll;
             }
@@ -158,7 +158,7 @@ impl Model {
     }
 
     /// Returns the time range that the user has selected for the chart.
-    pub(super) fn span(&self) -> Span {
+    pub(super) fn span(&self) -> TimeSpan {
         self.span
     }
 

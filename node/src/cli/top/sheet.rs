@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use super::model::{Panel, PanelState, Snapshot};
-use crate::cli::screen::{bytes, duration, file_name};
+use crate::cli::screen::{file_name, format_bytes, format_duration};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{Download, Prefetcher};
 
@@ -50,7 +50,7 @@ pub(super) enum Severity {
 
 use Column::{Number, Text};
 
-const NODES: &[Column] = &[
+const NODE_COLUMNS: &[Column] = &[
     Text("NODE"),
     Text("STATE"),
     Text("ADDRESS"),
@@ -59,47 +59,47 @@ const NODES: &[Column] = &[
     Number("LOAD"),
     Number("ROUND TRIP"),
 ];
-const DOWNLOADS: &[Column] =
+const DOWNLOAD_COLUMNS: &[Column] =
     &[Text("FILE"), Number("SO FAR"), Number("DONE"), Number("RATE"), Number("READERS"), Text("FROM"), Text("TO")];
-const POPULAR: &[Column] = &[Text("PACKAGE"), Number("DEMAND"), Number("COPIES")];
-const REPOSITORIES: &[Column] =
+const POPULAR_COLUMNS: &[Column] = &[Text("PACKAGE"), Number("DEMAND"), Number("COPIES")];
+const REPOSITORY_COLUMNS: &[Column] =
     &[Text("REPOSITORY"), Text("GENERATION"), Number("AGE"), Number("PACKAGES"), Text("FROM")];
-const PREFETCHER: &[Column] = &[Text("NODE"), Text("ITEM"), Text("STATUS")];
-const CLIENTS: &[Column] =
+const PREFETCHER_COLUMNS: &[Column] = &[Text("NODE"), Text("ITEM"), Text("STATUS")];
+const CLIENT_COLUMNS: &[Column] =
     &[Text("CLIENT"), Number("LAST SEEN"), Number("REQUESTS"), Number("RECEIVED"), Number("SAVED"), Text("NODE")];
-const ERRORS: &[Column] = &[Number("LAST"), Number("TIMES"), Text("NODE"), Text("REQUEST"), Text("ERROR")];
+const ERROR_COLUMNS: &[Column] = &[Number("LAST"), Number("TIMES"), Text("NODE"), Text("REQUEST"), Text("ERROR")];
 
 impl Sheet {
     /// Returns the number of columns in a panel's table.
     pub(super) fn columns(panel: Panel) -> usize {
-        titles(panel).len()
+        panel_columns(panel).len()
     }
 
     /// Returns the number of rows in a panel's table.
     pub(super) fn rows(panel: Panel, snapshot: &Snapshot) -> usize {
-        Self::of(panel, snapshot, Timestamp::default()).lines.len()
+        Self::for_panel(panel, snapshot, Timestamp::default()).lines.len()
     }
 
     /// Builds a panel's table with the rows in their default order.
-    pub(super) fn of(panel: Panel, snapshot: &Snapshot, now: Timestamp) -> Self {
+    pub(super) fn for_panel(panel: Panel, snapshot: &Snapshot, now: Timestamp) -> Self {
         let (lines, empty) = match panel {
-            Panel::Nodes => (nodes(snapshot), "No nodes are known."),
-            Panel::Downloads => (downloads(snapshot), "No downloads are in progress."),
-            Panel::Popular => (popular(snapshot), "No packages have been requested yet."),
-            Panel::Repositories => (repositories(snapshot, now), "No repository metadata has been requested yet."),
+            Panel::Nodes => (node_rows(snapshot), "No nodes are known."),
+            Panel::Downloads => (download_rows(snapshot), "No downloads are in progress."),
+            Panel::Popular => (popular_rows(snapshot), "No packages have been requested yet."),
+            Panel::Repositories => (repository_rows(snapshot, now), "No repository metadata has been requested yet."),
             Panel::Prefetcher => {
-                (prefetchers(snapshot), "The prefetcher is disabled. Set `helper.enabled` to enable it.")
+                (all_prefetcher_rows(snapshot), "The prefetcher is disabled. Set `helper.enabled` to enable it.")
             }
-            Panel::Errors => (errors(snapshot, now), "No recent errors."),
-            Panel::Clients => (clients(snapshot, now), "No clients have been served yet."),
+            Panel::Errors => (error_rows(snapshot, now), "No recent errors."),
+            Panel::Clients => (client_rows(snapshot, now), "No clients have been served yet."),
         };
-        Self { columns: titles(panel), lines, empty }
+        Self { columns: panel_columns(panel), lines, empty }
     }
 
     pub(super) fn sorted(mut self, place: PanelState) -> Self {
         if let Some(column) = place.sort {
             // The sort is stable, so rows with equal keys keep their default order.
-            self.lines.sort_by(|a, b| compare(&a.cells[column], &b.cells[column]));
+            self.lines.sort_by(|a, b| compare_cells(&a.cells[column], &b.cells[column]));
         }
         if place.is_reversed {
             self.lines.reverse();
@@ -128,7 +128,7 @@ impl Cell {
     }
 
     fn bytes(count: u64) -> Self {
-        Self::Number(count as f64, bytes(count))
+        Self::Number(count as f64, format_bytes(count))
     }
 
     /// Returns a cell for an unknown number, which sorts after all counts and sizes.
@@ -137,26 +137,26 @@ impl Cell {
     }
 }
 
-fn titles(panel: Panel) -> &'static [Column] {
+fn panel_columns(panel: Panel) -> &'static [Column] {
     match panel {
-        Panel::Nodes => NODES,
-        Panel::Downloads => DOWNLOADS,
-        Panel::Popular => POPULAR,
-        Panel::Repositories => REPOSITORIES,
-        Panel::Prefetcher => PREFETCHER,
-        Panel::Errors => ERRORS,
-        Panel::Clients => CLIENTS,
+        Panel::Nodes => NODE_COLUMNS,
+        Panel::Downloads => DOWNLOAD_COLUMNS,
+        Panel::Popular => POPULAR_COLUMNS,
+        Panel::Repositories => REPOSITORY_COLUMNS,
+        Panel::Prefetcher => PREFETCHER_COLUMNS,
+        Panel::Errors => ERROR_COLUMNS,
+        Panel::Clients => CLIENT_COLUMNS,
     }
 }
 
-fn compare(a: &Cell, b: &Cell) -> Ordering {
+fn compare_cells(a: &Cell, b: &Cell) -> Ordering {
     match (a, b) {
         (Cell::Number(a, _), Cell::Number(b, _)) => b.total_cmp(a),
         _ => a.text().cmp(b.text()),
     }
 }
 
-fn nodes(snapshot: &Snapshot) -> Vec<Line> {
+fn node_rows(snapshot: &Snapshot) -> Vec<Line> {
     let own = &snapshot.status.node.id;
     let mut members: Vec<_> = snapshot.status.site.nodes.iter().collect();
     members.sort_by_key(|node| (node.id != *own, &node.name));
@@ -181,7 +181,7 @@ fn nodes(snapshot: &Snapshot) -> Vec<Line> {
         Line { cells, severity: tone, detail }
     };
     let gone = snapshot.status.site.gone.iter().map(|node| {
-        let ago = duration(Duration::from_secs(node.seconds));
+        let ago = format_duration(Duration::from_secs(node.seconds));
         Line {
             cells: [Cell::Text(node.name.clone()), Cell::Text("gone".into()), Cell::Text(node.address.clone())]
                 .into_iter()
@@ -194,7 +194,7 @@ fn nodes(snapshot: &Snapshot) -> Vec<Line> {
     members.iter().map(line).chain(gone).collect()
 }
 
-fn downloads(snapshot: &Snapshot) -> Vec<Line> {
+fn download_rows(snapshot: &Snapshot) -> Vec<Line> {
     let line = |(node, download): &(&str, &Download)| {
         let (host, what) = download.origin();
         let done = match download.total.filter(|total| *total > 0) {
@@ -208,19 +208,19 @@ fn downloads(snapshot: &Snapshot) -> Vec<Line> {
             Cell::Text(file_name(&download.url).to_owned()),
             Cell::bytes(download.bytes),
             done,
-            Cell::Number(download.rate as f64, format!("{}/s", bytes(download.rate))),
+            Cell::Number(download.rate as f64, format!("{}/s", format_bytes(download.rate))),
             Cell::count(download.readers),
             Cell::Text(host.to_owned()),
             Cell::Text((*node).to_owned()),
         ];
-        let total = download.total.map_or_else(String::new, |total| format!(" of {}", bytes(total)));
-        let detail = format!("{}{total} from {what} {host} to {node}: {}", bytes(download.bytes), download.url);
+        let total = download.total.map_or_else(String::new, |total| format!(" of {}", format_bytes(total)));
+        let detail = format!("{}{total} from {what} {host} to {node}: {}", format_bytes(download.bytes), download.url);
         Line { cells, severity: Severity::Plain, detail }
     };
     snapshot.status.site_downloads().iter().map(line).collect()
 }
 
-fn popular(snapshot: &Snapshot) -> Vec<Line> {
+fn popular_rows(snapshot: &Snapshot) -> Vec<Line> {
     let popular = snapshot.status.popular.iter().map(|popular| Line {
         cells: vec![
             Cell::Text(popular.name.clone()),
@@ -232,22 +232,22 @@ fn popular(snapshot: &Snapshot) -> Vec<Line> {
             "{}: requested {:.0} times in recent weeks, {} in the site",
             popular.name,
             popular.demand,
-            copies(popular.copies)
+            format_copies(popular.copies)
         ),
     });
     popular.collect()
 }
 
-fn copies(copies: u64) -> String {
+fn format_copies(copies: u64) -> String {
     if copies == 1 { "1 copy".into() } else { format!("{copies} copies") }
 }
 
-fn repositories(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
+fn repository_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
     let repos = snapshot.status.site_repos().into_iter().map(|repo| {
         let made = repo.published();
         let age = made.map_or_else(Cell::unknown, |made| {
             let age = now.since(made);
-            Cell::Number(age.as_secs_f64(), duration(age))
+            Cell::Number(age.as_secs_f64(), format_duration(age))
         });
         let from = match (&repo.metalink, repo.upstreams.as_slice()) {
             (Some(metalink), mirrors) => format!("{} mirrors listed by {metalink}", mirrors.len()),
@@ -268,12 +268,12 @@ fn repositories(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
     repos.collect()
 }
 
-fn prefetchers(snapshot: &Snapshot) -> Vec<Line> {
+fn all_prefetcher_rows(snapshot: &Snapshot) -> Vec<Line> {
     let helpers = snapshot.status.site_prefetchers();
-    helpers.into_iter().flat_map(|(node, it)| prefetcher(node, it)).collect()
+    helpers.into_iter().flat_map(|(node, it)| prefetcher_rows(node, it)).collect()
 }
 
-fn prefetcher(node: &str, prefetcher: &Prefetcher) -> Vec<Line> {
+fn prefetcher_rows(node: &str, prefetcher: &Prefetcher) -> Vec<Line> {
     let line = |tone: Severity, what: &str, how: String| Line {
         detail: format!("{node}: {what}: {how}"),
         cells: vec![Cell::Text(node.into()), Cell::Text(what.into()), Cell::Text(how)],
@@ -283,13 +283,16 @@ fn prefetcher(node: &str, prefetcher: &Prefetcher) -> Vec<Line> {
     let mut lines = vec![
         plain("state", prefetcher.doing.clone()),
         plain("packages cached", format!("{} of {} selected", prefetcher.present, prefetcher.wanted)),
-        plain("bytes cached", format!("{} of {}", bytes(prefetcher.bytes_present), bytes(prefetcher.bytes_wanted))),
+        plain(
+            "bytes cached",
+            format!("{} of {}", format_bytes(prefetcher.bytes_present), format_bytes(prefetcher.bytes_wanted)),
+        ),
     ];
     if let Some(current) = &prefetcher.current {
-        lines.push(plain("fetching", format!("{} at {}/s", file_name(&current.url), bytes(current.rate))));
+        lines.push(plain("fetching", format!("{} at {}/s", file_name(&current.url), format_bytes(current.rate))));
     }
     if let Some(seconds) = prefetcher.seconds_left {
-        lines.push(plain("time left", duration(Duration::from_secs(seconds))));
+        lines.push(plain("time left", format_duration(Duration::from_secs(seconds))));
     }
     if prefetcher.failed > 0 {
         let how = format!("{} (see `imirror prefetch list`)", prefetcher.failed);
@@ -302,11 +305,11 @@ fn prefetcher(node: &str, prefetcher: &Prefetcher) -> Vec<Line> {
     lines
 }
 
-fn clients(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
+fn client_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
     // Negate the age, so that the most recently seen client sorts first.
     let seen = |at: Timestamp| {
         let ago = now.since(at);
-        Cell::Number(-ago.as_secs_f64(), format!("{} ago", duration(ago)))
+        Cell::Number(-ago.as_secs_f64(), format!("{} ago", format_duration(ago)))
     };
     let refused = snapshot.status.site_refused().into_iter().map(|(node, it)| Line {
         cells: vec![
@@ -324,8 +327,8 @@ fn clients(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
         detail: format!(
             "{} received {} ({} saved), most recently from {node}",
             it.name,
-            bytes(it.bytes),
-            bytes(it.bytes_saved)
+            format_bytes(it.bytes),
+            format_bytes(it.bytes_saved)
         ),
         cells: vec![
             Cell::Text(it.name),
@@ -340,13 +343,13 @@ fn clients(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
     refused.chain(clients).collect()
 }
 
-fn errors(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
+fn error_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
     let errors = snapshot.status.site_errors();
     let failures = errors.iter().map(|(node, failure)| {
         let ago = now.since(failure.at);
         // Negate the age, so that the most recent failure sorts first.
         let cells = vec![
-            Cell::Number(-ago.as_secs_f64(), format!("{} ago", duration(ago))),
+            Cell::Number(-ago.as_secs_f64(), format!("{} ago", format_duration(ago))),
             Cell::count(failure.times),
             Cell::Text((*node).to_owned()),
             Cell::Text(file_name(&failure.what).to_owned()),

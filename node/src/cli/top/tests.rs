@@ -8,12 +8,12 @@ use super::draw::{Theme, draw};
 use super::model::{Model, Panel, Reaction, Snapshot};
 use super::sheet::Sheet;
 use crate::os::clock::Timestamp;
-use crate::telemetry::history::{History, Span, TrafficTotals};
+use crate::telemetry::history::{History, TimeSpan, TrafficTotals};
 use crate::telemetry::status::{Failure, Health, Prefetcher, Status};
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 93_784_000);
 
-const PLAIN: Theme = Theme { is_coloured: false, is_unicode: true };
+const PLAIN_THEME: Theme = Theme { is_coloured: false, is_unicode: true };
 
 /// Returns a site of three nodes with data for every panel.
 fn snapshot() -> Snapshot {
@@ -62,10 +62,10 @@ fn snapshot() -> Snapshot {
         };
         history.record(Timestamp(NOW.0 - (179 - i) * 10_000), sums);
     }
-    Snapshot { status, health, span: Span::Hour, series: history.series(Span::Hour, NOW) }
+    Snapshot { status, health, span: TimeSpan::Hour, series: history.series(TimeSpan::Hour, NOW) }
 }
 
-fn live() -> Model {
+fn connected_model() -> Model {
     let mut model = Model::default();
     model.update(Ok(snapshot()), NOW);
     model
@@ -75,15 +75,15 @@ fn press(model: &mut Model, codes: &[KeyCode]) -> Reaction {
     codes.iter().fold(Reaction::None, |_, code| model.handle_key(KeyEvent::new(*code, KeyModifiers::NONE)))
 }
 
-fn drawn(model: &Model, theme: Theme, width: u16, height: u16) -> Terminal<TestBackend> {
+fn draw_to_terminal(model: &Model, theme: Theme, width: u16, height: u16) -> Terminal<TestBackend> {
     let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
     terminal.draw(|frame| draw(frame, model, NOW, theme)).unwrap();
     terminal
 }
 
 /// Returns the text on the screen, without trailing spaces.
-fn seen(model: &Model, width: u16, height: u16) -> String {
-    let terminal = drawn(model, PLAIN, width, height);
+fn screen_text(model: &Model, width: u16, height: u16) -> String {
+    let terminal = draw_to_terminal(model, PLAIN_THEME, width, height);
     let buffer = terminal.backend().buffer();
     let line = |y| (0..width).map(|x| buffer[(x, y)].symbol()).collect::<String>().trim_end().to_owned();
     (0..height).map(line).collect::<Vec<_>>().join("\n")
@@ -91,49 +91,49 @@ fn seen(model: &Model, width: u16, height: u16) -> String {
 
 #[test]
 fn the_site_on_a_screen_of_80_by_24() {
-    insta::assert_snapshot!(seen(&live(), 80, 24));
+    insta::assert_snapshot!(screen_text(&connected_model(), 80, 24));
 }
 
 #[test]
 fn each_panel() {
-    let mut model = live();
+    let mut model = connected_model();
     for panel in Panel::ALL {
         model.panel = panel;
         // Skip the top of the screen, which is the same for all panels.
-        let lower: Vec<String> = seen(&model, 80, 24).lines().skip(9).map(ToOwned::to_owned).collect();
+        let lower: Vec<String> = screen_text(&model, 80, 24).lines().skip(9).map(ToOwned::to_owned).collect();
         insta::assert_snapshot!(format!("panel_{}", panel.title().to_lowercase()), lower.join("\n"));
     }
 }
 
 #[test]
 fn a_large_screen_and_small_ones() {
-    let mut model = live();
+    let mut model = connected_model();
     press(&mut model, &[KeyCode::Char('2')]);
-    insta::assert_snapshot!("large", seen(&model, 132, 43));
-    insta::assert_snapshot!("small", seen(&model, 48, 12));
-    assert_eq!(seen(&model, 39, 30).trim_end(), "Window too small: need 40x10");
+    insta::assert_snapshot!("large", screen_text(&model, 132, 43));
+    insta::assert_snapshot!("small", screen_text(&model, 48, 12));
+    assert_eq!(screen_text(&model, 39, 30).trim_end(), "Window too small: need 40x10");
     insta::assert_snapshot!("help", {
         press(&mut model, &[KeyCode::Char('?')]);
-        seen(&model, 80, 24)
+        screen_text(&model, 80, 24)
     });
 }
 
 #[test]
 fn without_a_node_it_says_so_and_goes_on() {
     let mut model = Model::default();
-    assert_eq!(seen(&model, 80, 24).lines().next(), Some("imirror  connecting"));
+    assert_eq!(screen_text(&model, 80, 24).lines().next(), Some("imirror  connecting"));
     let gone = || Err(anyhow::anyhow!("no node is running on this machine"));
     model.update(gone(), Timestamp(NOW.0 - 65_000));
     model.update(gone(), NOW);
-    insta::assert_snapshot!(seen(&model, 80, 24).lines().take(4).collect::<Vec<_>>().join("\n"), @r##"
+    insta::assert_snapshot!(screen_text(&model, 80, 24).lines().take(4).collect::<Vec<_>>().join("\n"), @r##"
 imirror  no response
 NO RESPONSE for 1 min 5 s; retrying every second
 no node is running on this machine
 "##);
     model.update(Ok(snapshot()), NOW);
-    assert_eq!(seen(&model, 80, 24), seen(&live(), 80, 24));
+    assert_eq!(screen_text(&model, 80, 24), screen_text(&connected_model(), 80, 24));
     model.update(gone(), NOW);
-    let screen = seen(&model, 80, 24);
+    let screen = screen_text(&model, 80, 24);
     assert!(
         screen.contains("NO RESPONSE for 0 s; the data below is out of date") && screen.contains("lab2"),
         "{screen}"
@@ -141,20 +141,20 @@ no node is running on this machine
     let mut degraded = snapshot();
     degraded.health.degraded = vec!["the cache folder is read-only".into(); 9];
     model.update(Ok(degraded), NOW);
-    assert_eq!(seen(&model, 80, 24).matches("DEGRADED: the cache folder is read-only").count(), 3);
+    assert_eq!(screen_text(&model, 80, 24).matches("DEGRADED: the cache folder is read-only").count(), 3);
 }
 
 #[test]
 fn colour_and_unicode_follow_the_environment() {
-    let model = live();
+    let model = connected_model();
     let colours = |theme| {
-        let terminal = drawn(&model, theme, 80, 24);
+        let terminal = draw_to_terminal(&model, theme, 80, 24);
         let cells = terminal.backend().buffer().content().to_vec();
         cells.iter().filter(|cell| cell.fg != Color::Reset || cell.bg != Color::Reset).count()
     };
-    assert_eq!(colours(PLAIN), 0);
-    assert!(colours(Theme { is_coloured: true, ..PLAIN }) > 50);
-    let ascii = drawn(&model, Theme { is_unicode: false, ..PLAIN }, 80, 24);
+    assert_eq!(colours(PLAIN_THEME), 0);
+    assert!(colours(Theme { is_coloured: true, ..PLAIN_THEME }) > 50);
+    let ascii = draw_to_terminal(&model, Theme { is_unicode: false, ..PLAIN_THEME }, 80, 24);
     let chart: String = ascii.backend().buffer().content()[80 * 4..80 * 9].iter().map(|cell| cell.symbol()).collect();
     assert!(chart.is_ascii() && chart.contains('#'), "{chart}");
     let theme = |variables: &[(&str, &str)]| {
@@ -172,7 +172,7 @@ fn colour_and_unicode_follow_the_environment() {
 
 #[test]
 fn keys_switch_panels_and_quit() {
-    let mut model = live();
+    let mut model = connected_model();
     for (key, panel) in [
         (KeyCode::Tab, Panel::Downloads),
         (KeyCode::Right, Panel::Popular),
@@ -186,9 +186,9 @@ fn keys_switch_panels_and_quit() {
         assert_eq!(model.panel, panel);
     }
     assert_eq!(press(&mut model, &[KeyCode::Char('t')]), Reaction::Poll);
-    assert_eq!(model.span(), Span::Days);
+    assert_eq!(model.span(), TimeSpan::Days);
     // The chart stays empty until the node has sent data for the newly selected span.
-    let chart = seen(&model, 80, 24).lines().skip(5).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
+    let chart = screen_text(&model, 80, 24).lines().skip(5).take(5).map(ToOwned::to_owned).collect::<Vec<_>>();
     assert!(chart[0].starts_with("Traffic by source, the last two days") && chart[1].is_empty(), "{chart:?}");
     press(&mut model, &[KeyCode::Char('?')]);
     assert_eq!(press(&mut model, &[KeyCode::Char('q')]), Reaction::None, "it takes the help away");
@@ -204,9 +204,10 @@ fn keys_switch_panels_and_quit() {
 
 #[test]
 fn rows_are_sorted_by_any_column_and_selected() {
-    let mut model = live();
+    let mut model = connected_model();
     let first = |model: &Model| {
-        let sheet = Sheet::of(model.panel, model.latest.as_ref().unwrap(), NOW).sorted(model.state_of(model.panel));
+        let sheet =
+            Sheet::for_panel(model.panel, model.latest.as_ref().unwrap(), NOW).sorted(model.state_of(model.panel));
         sheet.lines[0].cells[0].text().to_owned()
     };
     assert_eq!(first(&model), "lab1", "this node");
@@ -214,10 +215,10 @@ fn rows_are_sorted_by_any_column_and_selected() {
     assert_eq!(first(&model), "attic-über");
     press(&mut model, &[KeyCode::Char('r')]);
     assert_eq!(first(&model), "lab2");
-    assert!(seen(&model, 80, 24).contains("NODE ^"));
+    assert!(screen_text(&model, 80, 24).contains("NODE ^"));
     press(&mut model, &[KeyCode::Char('s'); 5]);
     assert_eq!(first(&model), "attic-über", "the most load in front");
-    assert!(seen(&model, 80, 24).contains("LOAD v"));
+    assert!(screen_text(&model, 80, 24).contains("LOAD v"));
     // Advancing past the last column restores the default order.
     press(&mut model, &[KeyCode::Char('s'); 2]);
     assert_eq!((model.state_of(model.panel).sort, first(&model).as_str()), (None, "lab1"));
@@ -238,7 +239,7 @@ fn repository_row_shows_the_generation_time_and_age() {
     let mut known = snapshot();
     let made = NOW.unix_seconds() - 5 * 3600;
     known.status.repos[0].roots[0].made = Some(made);
-    let sheet = Sheet::of(Panel::Repositories, &known, NOW);
+    let sheet = Sheet::for_panel(Panel::Repositories, &known, NOW);
     let cells: Vec<&str> = sheet.lines[0].cells.iter().map(super::sheet::Cell::text).collect();
     assert_eq!(cells[..4], ["fedora", &Timestamp(made * 1000).local_minute(), "5 h 0 min", "60000"]);
 }
@@ -255,11 +256,11 @@ proptest! {
         let mut many = snapshot();
         many.status.site.nodes = vec![many.status.site.nodes[0].clone(); nodes];
         many.status.site.nodes.iter_mut().for_each(|node| node.name.clone_from(&name));
-        let mut model = live();
+        let mut model = connected_model();
         model.update(Ok(many), NOW);
         press(&mut model, &keys);
-        drawn(&model, PLAIN, width, height);
+        draw_to_terminal(&model, PLAIN_THEME, width, height);
         model.update(Ok(snapshot()), NOW);
-        drawn(&model, PLAIN, width, height);
+        draw_to_terminal(&model, PLAIN_THEME, width, height);
     }
 }

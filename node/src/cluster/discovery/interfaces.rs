@@ -73,7 +73,7 @@ pub(super) fn may_reach_peers(name: &str) -> bool {
 }
 
 /// Returns the distinct names of the active interfaces on which other nodes may be reachable.
-pub(super) fn links() -> Vec<String> {
+pub(super) fn lan_interface_names() -> Vec<String> {
     let all = if_addrs::get_if_addrs().unwrap_or_default();
     let mut names: Vec<String> = all
         .into_iter()
@@ -93,13 +93,17 @@ pub fn own_addresses(listen: SocketAddr) -> Vec<SocketAddr> {
     }
     let (mut all, temporary) = (if_addrs::get_if_addrs().unwrap_or_default(), netlink::temporary_addresses());
     all.retain(|interface| !temporary.contains(&interface.ip()));
-    best_first(&all, listen, net::routed_address())
+    addresses_by_preference(&all, listen, net::routed_address())
 }
 
 /// Orders the usable addresses, because only the first few are advertised. Each interface's first address of each
 /// family comes before any second address. Within those groups, IPv4 comes before IPv6, and then the interface with the
 /// default route comes first, because most machines are on that network.
-fn best_first(all: &[Interface], listen: SocketAddr, towards_the_world: Option<IpAddr>) -> Vec<SocketAddr> {
+fn addresses_by_preference(
+    all: &[Interface],
+    listen: SocketAddr,
+    towards_the_world: Option<IpAddr>,
+) -> Vec<SocketAddr> {
     let serves = |ip: IpAddr| listen.is_ipv6() || ip.is_ipv4();
     let usable = |interface: &&Interface| {
         may_reach_peers(&interface.name)
@@ -218,7 +222,7 @@ mod tests {
         ];
         all[7].oper_status = IfOperStatus::Down;
         let advertised = |listen: &str| -> Vec<String> {
-            best_first(&all, listen.parse().unwrap(), None).iter().map(ToString::to_string).collect()
+            addresses_by_preference(&all, listen.parse().unwrap(), None).iter().map(ToString::to_string).collect()
         };
         assert_eq!(advertised("[::]:1"), ["192.0.2.1:1", "203.0.113.1:1", "[2001:db8::1]:1", "198.51.100.1:1"]);
         assert_eq!(advertised("0.0.0.0:1"), ["192.0.2.1:1", "203.0.113.1:1", "198.51.100.1:1"]);
@@ -238,7 +242,8 @@ mod tests {
             // The default route is a VPN, through which the other nodes are not reachable.
             ("203.0.113.1", ["192.0.2.1:1", "198.51.100.1:1", "[2001:db8::1]:1"]),
         ] {
-            let advertised = best_first(&all, "[::]:1".parse().unwrap(), Some(towards_the_world.parse().unwrap()));
+            let advertised =
+                addresses_by_preference(&all, "[::]:1".parse().unwrap(), Some(towards_the_world.parse().unwrap()));
             assert_eq!(advertised.iter().map(ToString::to_string).collect::<Vec<_>>(), expected);
         }
     }

@@ -24,7 +24,7 @@ const NODE_SERVICE: &str = "_imirror._udp.local.";
 /// The service type that apt proxy auto-detection looks for. Other caches announce it too.
 const PROXY_SERVICE: &str = "_apt_proxy._tcp.local.";
 /// The version of the announcement format, which is independent of the imirror version.
-const VERSION: &str = "1";
+const RECORD_VERSION: &str = "1";
 
 /// The maximum length of an announced node name, in characters.
 const NAME_MAX: usize = 64;
@@ -47,7 +47,7 @@ const HOST_QUERY_MILLISECONDS: u64 = 5000;
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs discovery until `leaving` is set or the receiver of `found` is dropped.
-pub(super) async fn run(
+pub(super) async fn announce_and_browse(
     own: Announcement,
     mut addresses: watch::Receiver<Vec<SocketAddr>>,
     found: mpsc::Sender<Candidate>,
@@ -56,9 +56,9 @@ pub(super) async fn run(
 ) {
     let mut is_told = false;
     loop {
-        let started =
-            listen().map_err(|error| Error::Msg(format!("UDP port {MDNS_PORT} is in use by another program: {error}")));
-        match started.and_then(|()| Daemon::start(&own)) {
+        let started = check_listening()
+            .map_err(|error| Error::Msg(format!("UDP port {MDNS_PORT} is in use by another program: {error}")));
+        match started.and_then(|()| MdnsDaemon::start(&own)) {
             Ok(daemon) => {
                 is_told = false;
                 let left = tokio::select! {
@@ -89,7 +89,7 @@ pub(super) async fn run(
 
 /// Checks that the mDNS port can be bound in the way that the daemon binds it. The daemon itself does not report a
 /// failure to bind.
-pub(super) fn listen() -> io::Result<()> {
+pub(super) fn check_listening() -> io::Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_reuse_address(true)?;
     socket.set_reuse_port(true)?;
@@ -98,15 +98,15 @@ pub(super) fn listen() -> io::Result<()> {
 
 /// Returns the first apt proxy announced on the local network for which `serves` returns true. Blocks for at most
 /// `timeout`, unless `serves` itself blocks.
-pub(super) fn proxy(timeout: Duration, mut serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
-    let (clock, daemon) = (Clock::system(), Daemon::new().ok()?);
+pub(super) fn find_proxy(timeout: Duration, mut serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
+    let (clock, daemon) = (Clock::system(), MdnsDaemon::new().ok()?);
     let events = daemon.0.browse(PROXY_SERVICE).ok()?;
     let (begun, mut tried) = (clock.now(), Vec::new());
     while let Some(rest) = timeout.checked_sub(clock.now().since(begun)) {
         let ServiceEvent::ServiceResolved(service) = events.recv_timeout(rest).ok()? else { continue };
         // A link-local address cannot be written in a URL.
         let anywhere = |address: &SocketAddr| !(address.is_ipv6() && is_link_local(address));
-        for address in addresses(&service).into_iter().filter(anywhere) {
+        for address in service_addresses(&service).into_iter().filter(anywhere) {
             if tried.len() >= PROXIES_MAX || tried.contains(&address) {
                 continue;
             }
@@ -120,9 +120,9 @@ pub(super) fn proxy(timeout: Duration, mut serves: impl FnMut(SocketAddr) -> boo
 }
 
 /// An mDNS daemon that stops its thread when dropped.
-struct Daemon(ServiceDaemon);
+struct MdnsDaemon(ServiceDaemon);
 
-impl Daemon {
+impl MdnsDaemon {
     /// Creates a daemon on the site's interfaces, without announcing anything.
     fn new() -> Result<Self, Error> {
         let daemon = Self(ServiceDaemon::new()?);
@@ -143,9 +143,9 @@ impl Daemon {
 
     /// Announces this node with its current addresses, replacing any earlier announcement.
     fn announce(&self, own: &Announcement) -> Result<(), Error> {
-        self.0.register(service(own, NODE_SERVICE, own.listen.port())?)?;
+        self.0.register(service_info(own, NODE_SERVICE, own.listen.port())?)?;
         match own.client_port {
-            Some(port) => self.0.register(service(own, PROXY_SERVICE, port)?),
+            Some(port) => self.0.register(service_info(own, PROXY_SERVICE, port)?),
             None => Ok(()),
         }
     }
@@ -185,12 +185,12 @@ impl Daemon {
                 };
                 match event {
                     Ok(ServiceEvent::ServiceResolved(service)) => {
-                        if let Some(neighbour) = neighbour(own, &service)
+                        if let Some(neighbour) = parse_neighbour(own, &service)
                             && neighbours.lock().len() < INSTANCES_MAX
                         {
                             neighbours.lock().insert(service.fullname.clone(), neighbour);
                         }
-                        let candidates = candidates(own, &service);
+                        let candidates = dial_candidates(own, &service);
                         // The daemon stops querying once it has any address. It would never ask for one whose packet
                         // was lost, or that the peer withheld because it had just sent it to other hosts.
                         let is_whole = candidates.is_empty() || candidates.iter().any(|c| c.address.is_ipv4());
@@ -242,7 +242,7 @@ impl Daemon {
     }
 }
 
-impl Drop for Daemon {
+impl Drop for MdnsDaemon {
     fn drop(&mut self) {
         let _ = self.0.shutdown();
     }
@@ -250,10 +250,10 @@ impl Drop for Daemon {
 
 /// Builds the service record. The instance and the host are named after the node ID, because host names are not unique
 /// on every LAN, and a duplicate would resolve to the wrong address.
-fn service(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
+fn service_info(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo, Error> {
     let (id, site) = (own.node.to_string(), own.site.to_string());
     let host = format!("{id}.local.");
-    let facts = [("id", id.as_str()), ("v", VERSION), ("site", site.as_str()), ("name", own.name.as_str())];
+    let facts = [("id", id.as_str()), ("v", RECORD_VERSION), ("site", site.as_str()), ("name", own.name.as_str())];
     let facts = if kind == NODE_SERVICE { &facts[..] } else { &[] };
     let (ip, is_all) = (own.listen.ip(), own.listen.ip().is_unspecified());
     let addresses: &[IpAddr] = if is_all { &[] } else { &[ip] };
@@ -269,7 +269,7 @@ fn service(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo, Err
 
 /// Returns the addresses of an announced node, link-local ones last. The result is empty for this node itself and for
 /// nodes of other sites.
-fn candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candidate> {
+fn dial_candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candidate> {
     let fact = |name| service.get_property_val_str(name);
     let peer = fact("id").and_then(node_id);
     if fact("site") != Some(own.site.to_string().as_str())
@@ -279,23 +279,26 @@ fn candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candidate> {
     {
         return Vec::new();
     }
-    addresses(service).into_iter().map(|address| Candidate { address, peer, method: DiscoveryMethod::Mdns }).collect()
+    service_addresses(service)
+        .into_iter()
+        .map(|address| Candidate { address, peer, method: DiscoveryMethod::Mdns })
+        .collect()
 }
 
 /// Returns the announced node if it belongs to another site.
-fn neighbour(own: &Announcement, service: &ResolvedService) -> Option<Neighbour> {
+fn parse_neighbour(own: &Announcement, service: &ResolvedService) -> Option<Neighbour> {
     let fact = |name| service.get_property_val_str(name);
     let (site, own) = (fact("site")?, own.site.to_string());
     let is_site = site.len() == own.len() && site.bytes().all(|b| b.is_ascii_hexdigit());
     let name = fact("name").map(sanitise_name).filter(|name| !name.is_empty());
-    let name = name.or_else(|| addresses(service).first().map(ToString::to_string))?;
+    let name = name.or_else(|| service_addresses(service).first().map(ToString::to_string))?;
     (is_site && site != own && fact("id").and_then(node_id).is_some())
         .then(|| Neighbour { site: site.to_owned(), name: name.chars().take(NAME_MAX).collect() })
 }
 
-fn addresses(service: &ResolvedService) -> Vec<SocketAddr> {
+fn service_addresses(service: &ResolvedService) -> Vec<SocketAddr> {
     let mut addresses: Vec<SocketAddr> =
-        service.addresses.iter().filter_map(|ip| reachable(ip, service.port)).collect();
+        service.addresses.iter().filter_map(|ip| dialable_address(ip, service.port)).collect();
     // The addresses come from a set, so sort them to get a stable order.
     addresses.sort_by_key(|address| (is_link_local(address), *address));
     addresses.truncate(ADDRESSES_MAX);
@@ -304,7 +307,7 @@ fn addresses(service: &ResolvedService) -> Vec<SocketAddr> {
 
 /// Returns the socket address for `ip`, or `None` if it cannot be dialled. A link-local IPv6 address gets the scope of
 /// the interface on which it was received.
-fn reachable(ip: &ScopedIp, port: u16) -> Option<SocketAddr> {
+fn dialable_address(ip: &ScopedIp, port: u16) -> Option<SocketAddr> {
     let address = match ip {
         _ if port == 0 => None,
         ScopedIp::V6(v6) if v6.addr().is_unicast_link_local() => {
@@ -339,8 +342,8 @@ mod tests {
     use super::*;
     use imirror_protocol::token::Token;
 
-    const SELF: NodeId = NodeId([1; 16]);
-    const OTHER: NodeId = NodeId([0xab; 16]);
+    const OWN_NODE: NodeId = NodeId([1; 16]);
+    const OTHER_NODE: NodeId = NodeId([0xab; 16]);
 
     fn announcement(node: NodeId, token: u8) -> Announcement {
         let site = Token::from_entropy([token; 20]).site_id();
@@ -354,24 +357,24 @@ mod tests {
     }
 
     /// Returns a resolved service for an announcement. Each address is given with its interface name and index.
-    fn heard(of: Announcement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
-        let mut service = service(&of, NODE_SERVICE, of.listen.port()).unwrap().as_resolved_service();
+    fn resolved_service(of: Announcement, addresses: &[(&str, &str, u32)]) -> ResolvedService {
+        let mut service = service_info(&of, NODE_SERVICE, of.listen.port()).unwrap().as_resolved_service();
         let scoped =
             |(ip, link, index): &(&str, &str, u32)| ScopedIp::from(&super::super::tests::interface(link, *index, ip));
         service.addresses = addresses.iter().map(scoped).collect();
         service
     }
 
-    fn told(service: &ResolvedService) -> Vec<String> {
-        let candidates = candidates(&announcement(SELF, 1), service);
-        assert!(candidates.iter().all(|c| c.peer == Some(OTHER) && c.method == DiscoveryMethod::Mdns));
+    fn txt_properties(service: &ResolvedService) -> Vec<String> {
+        let candidates = dial_candidates(&announcement(OWN_NODE, 1), service);
+        assert!(candidates.iter().all(|c| c.peer == Some(OTHER_NODE) && c.method == DiscoveryMethod::Mdns));
         candidates.iter().map(|candidate| candidate.address.to_string()).collect()
     }
 
     #[test]
     fn link_local_addresses_keep_their_scope_and_unusable_ones_are_dropped() {
-        let service = heard(
-            announcement(OTHER, 1),
+        let service = resolved_service(
+            announcement(OTHER_NODE, 1),
             &[
                 ("fe80::2", "eth0", 7),
                 ("fe80::2", "eth1", 8),
@@ -388,28 +391,28 @@ mod tests {
         );
         let expected =
             ["192.0.2.2:3142", "[2001:db8::2]:3142", "169.254.0.2:3142", "[fe80::2%7]:3142", "[fe80::2%8]:3142"];
-        assert_eq!(told(&service), expected);
+        assert_eq!(txt_properties(&service), expected);
         let many: Vec<String> = (0..200).map(|i| format!("192.0.2.{i}")).collect();
         let many: Vec<(&str, &str, u32)> = many.iter().map(|ip| (ip.as_str(), "eth0", 7)).collect();
-        assert_eq!(told(&heard(announcement(OTHER, 1), &many)).len(), ADDRESSES_MAX);
+        assert_eq!(txt_properties(&resolved_service(announcement(OTHER_NODE, 1), &many)).len(), ADDRESSES_MAX);
     }
 
     #[test]
     fn only_other_nodes_of_the_same_site_become_candidates() {
         let here = [("192.0.2.2", "eth0", 7)];
-        assert_eq!(told(&heard(announcement(SELF, 1), &here)), [""; 0], "itself");
-        assert_eq!(told(&heard(announcement(OTHER, 2), &here)), [""; 0], "of another site");
-        let port = Announcement { listen: "[::]:0".parse().unwrap(), ..announcement(OTHER, 1) };
-        assert_eq!(told(&heard(port, &here)), [""; 0], "without a port");
+        assert_eq!(txt_properties(&resolved_service(announcement(OWN_NODE, 1), &here)), [""; 0], "itself");
+        assert_eq!(txt_properties(&resolved_service(announcement(OTHER_NODE, 2), &here)), [""; 0], "of another site");
+        let port = Announcement { listen: "[::]:0".parse().unwrap(), ..announcement(OTHER_NODE, 1) };
+        assert_eq!(txt_properties(&resolved_service(port, &here)), [""; 0], "without a port");
         let bare = ServiceInfo::new(NODE_SERVICE, "x", "x.local.", "", 3142, None).unwrap();
         let mut bare = bare.as_resolved_service();
-        bare.addresses = heard(announcement(OTHER, 1), &here).addresses;
-        assert_eq!(told(&bare), [""; 0], "without facts");
+        bare.addresses = resolved_service(announcement(OTHER_NODE, 1), &here).addresses;
+        assert_eq!(txt_properties(&bare), [""; 0], "without facts");
     }
 
     #[test]
     fn node_id_is_parsed_from_its_display_form() {
-        assert_eq!(node_id(&OTHER.to_string()), Some(OTHER));
+        assert_eq!(node_id(&OTHER_NODE.to_string()), Some(OTHER_NODE));
         for wrong in ["", "ab", "+bababababababababababababababab", &"ab".repeat(17), "zz"] {
             assert_eq!(node_id(wrong), None, "{wrong}");
         }
@@ -417,17 +420,17 @@ mod tests {
 
     #[test]
     fn nothing_secret_is_announced() {
-        let own = announcement(SELF, 1);
-        let nodes = service(&own, NODE_SERVICE, 3142).unwrap();
-        assert_eq!(nodes.get_fullname(), format!("{SELF}.{NODE_SERVICE}"));
-        assert_eq!(nodes.get_hostname(), format!("{SELF}.local."));
+        let own = announcement(OWN_NODE, 1);
+        let nodes = service_info(&own, NODE_SERVICE, 3142).unwrap();
+        assert_eq!(nodes.get_fullname(), format!("{OWN_NODE}.{NODE_SERVICE}"));
+        assert_eq!(nodes.get_hostname(), format!("{OWN_NODE}.local."));
         let facts: Vec<String> =
             nodes.get_properties().iter().map(|fact| format!("{}={}", fact.key(), fact.val_str())).collect();
-        assert_eq!(facts, [format!("id={SELF}"), "v=1".into(), format!("site={}", own.site), "name=srv1".into()]);
-        let proxies = service(&own, PROXY_SERVICE, 3142).unwrap();
+        assert_eq!(facts, [format!("id={OWN_NODE}"), "v=1".into(), format!("site={}", own.site), "name=srv1".into()]);
+        let proxies = service_info(&own, PROXY_SERVICE, 3142).unwrap();
         assert!(proxies.get_properties().is_empty() && proxies.is_addr_auto());
         let one = Announcement { listen: "192.0.2.1:3142".parse().unwrap(), ..own };
-        let one = service(&one, NODE_SERVICE, 3142).unwrap();
+        let one = service_info(&one, NODE_SERVICE, 3142).unwrap();
         assert_eq!((one.is_addr_auto(), one.get_addresses().len()), (false, 1));
     }
 }

@@ -102,14 +102,21 @@ impl Discovery {
         let (leaving, left) = watch::channel(false);
         let (tell, addresses) = watch::channel(own_addresses(announcement.listen));
         let port = announcement.listen.port();
-        let mut tasks: Vec<_> =
-            wanted.seeds.into_iter().map(|seed| tasks::spawn("seed", seeds::run(seed, port, found.clone()))).collect();
-        tasks.push(tasks::spawn("remembered", remembered::run(wanted.remembered_file, receiver, found.clone())));
+        let mut tasks: Vec<_> = wanted
+            .seeds
+            .into_iter()
+            .map(|seed| tasks::spawn("seed", seeds::resolve_periodically(seed, port, found.clone())))
+            .collect();
+        tasks.push(tasks::spawn(
+            "remembered",
+            remembered::load_and_save_addresses(wanted.remembered_file, receiver, found.clone()),
+        ));
         tasks.push(tasks::spawn("addresses", watch_addresses(announcement.listen, tell)));
         let own = addresses.clone();
         let neighbours = Neighbours::default();
         let heard = neighbours.clone();
-        let mdns = wanted.mdns.then(|| tasks::spawn("mdns", mdns::run(announcement, own, found, heard, left)));
+        let mdns =
+            wanted.mdns.then(|| tasks::spawn("mdns", mdns::announce_and_browse(announcement, own, found, heard, left)));
         (Self { met, addresses, leaving, neighbours, mdns, tasks }, candidates)
     }
 
@@ -120,7 +127,7 @@ impl Discovery {
 
     /// Saves addresses to try after the next start. `good` has those of connected members, and `left` has those of
     /// members that announced their shutdown.
-    pub fn remember(&self, good: Vec<SocketAddr>, left: Vec<SocketAddr>) {
+    pub fn save_member_addresses(&self, good: Vec<SocketAddr>, left: Vec<SocketAddr>) {
         self.met.send_replace(MemberAddresses { good, left });
     }
 
@@ -146,8 +153,8 @@ impl Drop for Discovery {
 
 /// Finds a node on behalf of a client. Returns the first proxy address announced on the local network for which
 /// `serves` returns true. Blocks for at most `timeout`, unless `serves` itself blocks.
-pub fn proxy(timeout: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
-    mdns::proxy(timeout, serves)
+pub fn find_proxy(timeout: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Option<SocketAddr> {
+    mdns::find_proxy(timeout, serves)
 }
 
 /// Checks that the multicast DNS port is available. Several programs can share the port unless one binds it
@@ -157,12 +164,12 @@ pub fn proxy(timeout: Duration, serves: impl FnMut(SocketAddr) -> bool) -> Optio
 ///
 /// Fails if the port is bound exclusively or UDP is not available.
 pub fn listen_for_multicast_dns() -> std::io::Result<()> {
-    mdns::listen()
+    mdns::check_listening()
 }
 
 /// Returns the names of the interfaces on which this node looks for other nodes.
-pub fn links() -> Vec<String> {
-    interfaces::links()
+pub fn lan_interface_names() -> Vec<String> {
+    interfaces::lan_interface_names()
 }
 
 async fn watch_addresses(listen: SocketAddr, tell: watch::Sender<Vec<SocketAddr>>) {

@@ -24,27 +24,31 @@ pub(super) struct MemberAddresses {
 }
 
 /// The maximum number of addresses in the file.
-const MAX: usize = 64;
+const ADDRESSES_MAX: usize = 64;
 /// The maximum number of bytes read from the file. A file with 64 addresses is much smaller.
 const FILE_MAX: u64 = 64 * 1024;
 
 /// Reports the addresses saved by an earlier run, then keeps the file up to date until the sender of `met` is dropped.
-pub(super) async fn run(file: PathBuf, mut met: watch::Receiver<MemberAddresses>, found: mpsc::Sender<Candidate>) {
+pub(super) async fn load_and_save_addresses(
+    file: PathBuf,
+    mut met: watch::Receiver<MemberAddresses>,
+    found: mpsc::Sender<Candidate>,
+) {
     let from = file.clone();
-    let mut known = tasks::blocking("load peers", move || load(&from)).await.unwrap_or_default();
-    for (address, _) in &known {
+    let mut saved = tasks::run_blocking("load peers", move || load(&from)).await.unwrap_or_default();
+    for (address, _) in &saved {
         if found.send(Candidate { address: *address, peer: None, method: DiscoveryMethod::Remembered }).await.is_err() {
             return;
         }
     }
     while met.changed().await.is_ok() {
-        let merged = merge(&met.borrow_and_update(), &known);
-        if merged == known {
+        let merged = merge(&met.borrow_and_update(), &saved);
+        if merged == saved {
             continue;
         }
-        known = merged;
-        let (into, addresses) = (file.clone(), known.clone());
-        if let Ok(Err(error)) = tasks::blocking("save peers", move || save(&into, &addresses)).await {
+        saved = merged;
+        let (into, addresses) = (file.clone(), saved.clone());
+        if let Ok(Err(error)) = tasks::run_blocking("save peers", move || save(&into, &addresses)).await {
             tracing::warn!(%error, file = %file.display(), "cannot save the peer addresses for the next start");
         }
     }
@@ -53,18 +57,18 @@ pub(super) async fn run(file: PathBuf, mut met: watch::Receiver<MemberAddresses>
 /// An address, and whether its node announced its shutdown.
 type SavedAddress = (SocketAddr, bool);
 
-/// Puts the currently good addresses before the older ones, and drops the oldest beyond `MAX`. The order is left
-/// unchanged if no address is new.
-fn merge(MemberAddresses { good, left }: &MemberAddresses, known: &[SavedAddress]) -> Vec<SavedAddress> {
-    let good = &good[..good.len().min(MAX)];
+/// Puts the currently good addresses before the older ones, and drops the oldest beyond `ADDRESSES_MAX`. The order is
+/// left unchanged if no address is new.
+fn merge(MemberAddresses { good, left }: &MemberAddresses, saved: &[SavedAddress]) -> Vec<SavedAddress> {
+    let good = &good[..good.len().min(ADDRESSES_MAX)];
     let has_left = |address: &SocketAddr, before: bool| !good.contains(address) && (before || left.contains(address));
-    let before = known.iter().map(|(address, before)| (*address, has_left(address, *before)));
-    if good.iter().all(|address| known.iter().any(|(known, _)| known == address)) {
+    let before = saved.iter().map(|(address, before)| (*address, has_left(address, *before)));
+    if good.iter().all(|address| saved.iter().any(|(saved, _)| saved == address)) {
         return before.collect();
     }
     let mut merged: Vec<SavedAddress> = Vec::new();
     for (address, has_left) in good.iter().map(|address| (*address, false)).chain(before) {
-        if merged.len() < MAX && !merged.iter().any(|(known, _)| *known == address) {
+        if merged.len() < ADDRESSES_MAX && !merged.iter().any(|(saved, _)| *saved == address) {
             merged.push((address, has_left));
         }
     }
@@ -79,7 +83,7 @@ fn load(file: &Path) -> Vec<SavedAddress> {
     }
     let address =
         |line: &str| Some((line.strip_suffix(LEFT_SUFFIX).unwrap_or(line).parse().ok()?, line.ends_with(LEFT_SUFFIX)));
-    String::from_utf8_lossy(&text).lines().filter_map(address).take(MAX).collect()
+    String::from_utf8_lossy(&text).lines().filter_map(address).take(ADDRESSES_MAX).collect()
 }
 
 /// Replaces the file atomically.
@@ -101,27 +105,30 @@ mod tests {
         range.map(|port| SocketAddr::from(([192, 0, 2, 1], port))).collect()
     }
 
-    fn known(range: std::ops::Range<u16>) -> Vec<SavedAddress> {
+    fn saved_addresses(range: std::ops::Range<u16>) -> Vec<SavedAddress> {
         addresses(range).into_iter().map(|address| (address, false)).collect()
     }
 
     #[test]
     fn newest_addresses_come_first_and_the_oldest_are_dropped() {
-        let merge = |good: &[SocketAddr], known: &[SavedAddress]| {
-            merge(&MemberAddresses { good: good.into(), left: vec![] }, known)
+        let merge = |good: &[SocketAddr], saved: &[SavedAddress]| {
+            merge(&MemberAddresses { good: good.into(), left: vec![] }, saved)
         };
-        assert_eq!(merge(&addresses(3..5), &known(1..4)), [&known(3..5)[..], &known(1..3)].concat());
-        assert_eq!(merge(&addresses(2..4), &known(1..9)), known(1..9), "nothing new");
-        let full = merge(&addresses(100..101), &known(1..65));
-        assert_eq!((full.len(), full[0].0.port(), full[63].0.port()), (MAX, 100, 63));
-        assert_eq!(merge(&addresses(1..500), &[]).len(), MAX);
+        assert_eq!(
+            merge(&addresses(3..5), &saved_addresses(1..4)),
+            [&saved_addresses(3..5)[..], &saved_addresses(1..3)].concat()
+        );
+        assert_eq!(merge(&addresses(2..4), &saved_addresses(1..9)), saved_addresses(1..9), "nothing new");
+        let full = merge(&addresses(100..101), &saved_addresses(1..65));
+        assert_eq!((full.len(), full[0].0.port(), full[63].0.port()), (ADDRESSES_MAX, 100, 63));
+        assert_eq!(merge(&addresses(1..500), &[]).len(), ADDRESSES_MAX);
     }
 
     #[test]
     fn departed_node_stays_marked_until_it_returns() {
         let [here, left] = [addresses(1..2), addresses(2..3)];
         let met = |good: &[SocketAddr], left: &[SocketAddr]| MemberAddresses { good: good.into(), left: left.into() };
-        let mut now = merge(&met(&here, &left), &known(1..3));
+        let mut now = merge(&met(&here, &left), &saved_addresses(1..3));
         assert_eq!(now, [(here[0], false), (left[0], true)]);
         now = merge(&met(&[], &[]), &now);
         assert_eq!(now, [(here[0], false), (left[0], true)], "also after a restart");
@@ -130,7 +137,7 @@ mod tests {
         save(&file, &now).unwrap();
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "192.0.2.1:1\n192.0.2.1:2 left\n");
         assert_eq!(load(&file), now);
-        assert_eq!(merge(&met(&left, &left), &now), known(1..3));
+        assert_eq!(merge(&met(&left, &left), &now), saved_addresses(1..3));
     }
 
     #[tokio::test]
@@ -142,13 +149,13 @@ mod tests {
         let (sender, receiver) = watch::channel(MemberAddresses::default());
         let (found, _heard) = mpsc::channel(1);
         sender.send_replace(MemberAddresses { good: good.clone(), left: vec![] });
-        let kept = tasks::spawn("remembered", run(file.clone(), receiver, found));
+        let kept = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, found));
         // The task saves the latest addresses before it ends.
         drop(sender);
         kept.await.unwrap();
         let (_sender, receiver) = watch::channel(MemberAddresses::default());
         let (found, mut heard) = mpsc::channel(8);
-        let _running = tasks::spawn("remembered", run(file.clone(), receiver, found));
+        let _running = tasks::spawn("remembered", load_and_save_addresses(file.clone(), receiver, found));
         for address in good {
             assert_eq!(
                 heard.recv().await,

@@ -18,8 +18,8 @@ const ADDRESSES_MAX: usize = 16;
 
 /// Periodically reports the addresses of one seed until `found` is closed. A resolution failure is logged once per
 /// outage.
-pub(super) async fn run(seed: String, own_port: u16, found: mpsc::Sender<Candidate>) {
-    let Some((host, port)) = units::seed(&seed) else {
+pub(super) async fn resolve_periodically(seed: String, own_port: u16, found: mpsc::Sender<Candidate>) {
+    let Some((host, port)) = units::parse_seed(&seed) else {
         // This should not happen, because seeds are validated when the configuration is loaded.
         tracing::warn!(seed, "the seed is not a valid host and port");
         return;
@@ -59,7 +59,7 @@ mod tests {
     async fn seed_is_reported_every_thirty_seconds() {
         let start = tokio::time::Instant::now();
         let (found, mut heard) = mpsc::channel(1);
-        let task = tasks::spawn("seed", run("[2001:db8::2]:4000".into(), 3142, found));
+        let task = tasks::spawn("seed", resolve_periodically("[2001:db8::2]:4000".into(), 3142, found));
         for after in [0, 30, 60] {
             let candidate = heard.recv().await.unwrap();
             assert_eq!(
@@ -75,8 +75,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn own_address_is_not_reported_as_a_seed() {
         let (found, mut heard) = mpsc::channel(8);
-        tasks::spawn("own", run("127.0.0.1:3142".into(), 3142, found.clone()));
-        tasks::spawn("other", run("127.0.0.1:3143".into(), 3142, found));
+        tasks::spawn("own", resolve_periodically("127.0.0.1:3142".into(), 3142, found.clone()));
+        tasks::spawn("other", resolve_periodically("127.0.0.1:3143".into(), 3142, found));
         for _ in 0..3 {
             assert_eq!(heard.recv().await.unwrap().address.port(), 3143);
         }

@@ -12,10 +12,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
 use super::warnings::PeerWarning;
-use super::{Host, Load, Site, State, reports};
+use super::{Load, Site, SiteHost, SiteState, reports};
 use crate::cluster::discovery::Candidate;
-use crate::cluster::endpoint::canonical;
-use crate::cluster::links::{self, Event, Link, NewConnection, Request};
+use crate::cluster::endpoint::canonical_address;
+use crate::cluster::links::{self, Link, LinkEvent, NewConnection, StreamKind};
 use crate::os::tasks;
 
 /// The maximum number of concurrent incoming handshakes. Further peers are refused and retry later.
@@ -35,12 +35,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Site {
     pub(super) async fn dial(&self, address: SocketAddr) {
-        let Some(endpoint) = &self.0.endpoint else { return self.0.feed(Input::DialFailed(address)) };
+        let Some(endpoint) = &self.0.endpoint else { return self.0.handle_input(Input::DialFailed(address)) };
         match links::dial(endpoint, address).await {
             Ok(connected_peer) => self.run_connection(connected_peer, address, true).await,
             Err(error) => {
                 tracing::debug!(%address, "no node found at this address: {error:#}");
-                self.0.feed(Input::DialFailed(address));
+                self.0.handle_input(Input::DialFailed(address));
                 if links::is_site_mismatch(&error) {
                     self.0.warn_rate_limited(PeerWarning::OtherSite, || {
                         tracing::warn!(
@@ -83,7 +83,7 @@ impl Site {
             }
             let site = self.clone();
             tasks::spawn("peer", async move {
-                let address = canonical(incoming.remote_address());
+                let address = canonical_address(incoming.remote_address());
                 match links::accept(incoming).await {
                     Ok(connected_peer) => {
                         drop(place);
@@ -112,32 +112,32 @@ impl Site {
     /// Registers a connection and runs it until it closes.
     async fn run_connection(&self, connected_peer: NewConnection, address: SocketAddr, dialled: bool) {
         let peer = connected_peer.peer;
-        self.0.packet_filter.allow(canonical(address));
+        self.0.packet_filter.allow(canonical_address(address));
         let id = ConnectionId(self.0.connections.fetch_add(1, Ordering::Relaxed));
         let site = self.clone();
-        let (link, work) = connected_peer.link(id, move |event| site.handle_event(peer, event));
-        self.0.state().links.entry(peer).or_default().push(link);
-        self.0.feed(Input::Connected { peer, connection: id, address: Some(address), dialled });
+        let (link, work) = connected_peer.into_link(id, move |event| site.handle_event(peer, event));
+        self.0.lock_state().links.entry(peer).or_default().push(link);
+        self.0.handle_input(Input::Connected { peer, connection: id, address: Some(address), dialled });
         work.await;
         // If the state machine requested the disconnection, the link has already been removed.
-        if self.0.state().unlink(peer, id).is_some() {
-            self.0.feed(Input::Disconnected { peer, connection: id });
+        if self.0.lock_state().unlink(peer, id).is_some() {
+            self.0.handle_input(Input::Disconnected { peer, connection: id });
         }
     }
 
-    fn handle_event(&self, peer: NodeId, event: Event) {
+    fn handle_event(&self, peer: NodeId, event: LinkEvent) {
         match event {
-            Event::Frame(bytes) => {
+            LinkEvent::Frame(bytes) => {
                 self.0.counters.frames_received.fetch_add(1, Ordering::Relaxed);
-                self.0.feed(Input::Received { from: peer, bytes });
+                self.0.handle_input(Input::Received { from: peer, bytes });
             }
-            Event::Garbled => self.0.feed(Input::Garbled(peer)),
-            Event::Request(mut stream) => {
+            LinkEvent::Garbled => self.0.handle_input(Input::Garbled(peer)),
+            LinkEvent::Request(mut stream) => {
                 let Some(host) = self.0.host.get().cloned() else { return };
                 tasks::spawn("peer request", async move {
                     match stream.request().await {
-                        Some(Request::Object) => host.serve(peer, stream).await,
-                        Some(Request::Report) => reports::respond(stream, host.as_ref()).await,
+                        Some(StreamKind::Object) => host.serve(peer, stream).await,
+                        Some(StreamKind::Report) => reports::respond_to_report_query(stream, host.as_ref()).await,
                         None => {}
                     }
                 });
@@ -148,7 +148,7 @@ impl Site {
     /// Reports this node's load, its address changes and discovered addresses to the state machine while the node runs.
     pub(super) async fn poll_environment(
         self,
-        host: Arc<dyn Host>,
+        host: Arc<dyn SiteHost>,
         mut addresses: watch::Receiver<Vec<SocketAddr>>,
         mut candidates: mpsc::Receiver<Candidate>,
     ) {
@@ -159,9 +159,9 @@ impl Site {
             tokio::select! {
                 _ = ticks.tick() => {
                     let Load { load, free_space, bytes } = host.load();
-                    self.0.feed(Input::Load { load, free_space, bytes });
-                    let users = self.0.state().cluster.uplink_users();
-                    self.0.feed(Input::UsesUplink(host.share_uplink(users)));
+                    self.0.handle_input(Input::Load { load, free_space, bytes });
+                    let users = self.0.lock_state().cluster.uplink_users();
+                    self.0.handle_input(Input::UsesUplink(host.share_uplink(users)));
                     self.save_addresses();
                 }
                 Ok(()) = addresses.changed() => {
@@ -169,10 +169,10 @@ impl Site {
                     tracing::info!(?addresses, "the address at which peers reach this node has changed");
                     self.close_stale_links(known.iter().filter(|address| !addresses.contains(address)));
                     known.clone_from(&addresses);
-                    self.0.feed(Input::Addresses(addresses));
+                    self.0.handle_input(Input::Addresses(addresses));
                 }
                 Some(Candidate { address, peer, .. }) = candidates.recv() => {
-                    self.0.feed(Input::Discovered { address, peer });
+                    self.0.handle_input(Input::Discovered { address, peer });
                 }
                 else => return,
             }
@@ -183,13 +183,14 @@ impl Site {
     fn close_stale_links<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
         let gone: Vec<IpAddr> = gone.map(SocketAddr::ip).collect();
         let is_gone = |link: &Link| link.local_ip().is_some_and(|ip| gone.contains(&ip));
-        let links: Vec<Link> = self.0.state().links.values().flatten().filter(|link| is_gone(link)).cloned().collect();
+        let links: Vec<Link> =
+            self.0.lock_state().links.values().flatten().filter(|link| is_gone(link)).cloned().collect();
         links.iter().for_each(Link::abandon);
     }
 
     /// Saves the peers' current addresses, which are tried first after the next start.
     fn save_addresses(&self) {
-        let members = self.0.state().cluster.status().members;
+        let members = self.0.lock_state().cluster.status().members;
         let good: BTreeMap<NodeId, SocketAddr> = (members.iter().filter(|member| member.connected))
             .filter_map(|member| Some((member.node, member.address?)))
             .collect();
@@ -200,13 +201,13 @@ impl Site {
         met.extend(&good);
         let left: Vec<SocketAddr> =
             met.iter().filter(|(node, _)| self.has_left(**node)).map(|(_, address)| *address).collect();
-        if let Some(discovery) = self.0.discovery().as_ref().filter(|_| !(good.is_empty() && left.is_empty())) {
-            discovery.remember(good.into_values().collect(), left);
+        if let Some(discovery) = self.0.lock_discovery().as_ref().filter(|_| !(good.is_empty() && left.is_empty())) {
+            discovery.save_member_addresses(good.into_values().collect(), left);
         }
     }
 }
 
-impl State {
+impl SiteState {
     pub(super) fn unlink(&mut self, peer: NodeId, id: ConnectionId) -> Option<Link> {
         let links = self.links.get_mut(&peer)?;
         let place = links.iter().position(|link| link.id == id)?;

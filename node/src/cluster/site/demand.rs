@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use imirror_protocol::{Input, Key, REQUEST};
+use imirror_protocol::{Input, Key, REQUEST_WEIGHT};
 
-use super::{Inner, Site, of};
+use super::{Site, SiteInner, protocol_key};
 use crate::content::KeyHash;
 
 /// The maximum number of tallies waiting to be reported. Requests for further objects are not counted.
@@ -27,23 +27,23 @@ pub struct Popular {
 
 /// The number of requests for one object since the last report to the state machine.
 #[derive(Debug)]
-pub struct Tally {
+pub struct RequestTally {
     key: Key,
     /// The package name, if the object is a package.
     name: Option<Arc<str>>,
     times: AtomicU32,
 }
 
-impl Tally {
+impl RequestTally {
     pub fn new(key: &KeyHash, name: Option<Arc<str>>) -> Arc<Self> {
-        Arc::new(Self { key: of(key), name, times: AtomicU32::new(0) })
+        Arc::new(Self { key: protocol_key(key), name, times: AtomicU32::new(0) })
     }
 }
 
 impl Site {
     /// Counts a client request. This is cheap, and is a single atomic increment if the tally is already waiting to be
     /// reported.
-    pub fn count_request(&self, tally: &Arc<Tally>) {
+    pub fn count_request(&self, tally: &Arc<RequestTally>) {
         if tally.times.fetch_add(1, Ordering::Relaxed) > 0 {
             return;
         }
@@ -56,35 +56,35 @@ impl Site {
     }
 
     /// Returns the most requested packages in the site, in descending order.
-    pub fn popular(&self, count: usize) -> Vec<Popular> {
-        let latest = self.0.latest();
-        let state = self.0.state();
+    pub fn popular_packages(&self, count: usize) -> Vec<Popular> {
+        let latest = self.0.lock_latest();
+        let state = self.0.lock_state();
         let copies = |key: &Key| usize::from(state.cluster.holds(*key)) + state.cluster.copies_elsewhere(*key);
         let popular = state.cluster.popular_names(count).into_iter().map(|(name, amount)| Popular {
-            demand: amount as f64 / f64::from(REQUEST),
+            demand: amount as f64 / f64::from(REQUEST_WEIGHT),
             copies: latest.get(name.as_str()).map_or(0, copies),
             name,
         });
         popular.collect()
     }
 
-    /// Returns the demand for the package `name`, as in [`Self::popular`], or `None` if it is not among the requested
-    /// packages.
-    pub fn demand(&self, name: &str) -> Option<f64> {
-        let found = self.popular(NAMES_KEPT_MAX).into_iter().find(|popular| popular.name == name);
+    /// Returns the demand for the package `name`, as in [`Self::popular_packages`], or `None` if it is not among the
+    /// requested packages.
+    pub fn demand_for(&self, name: &str) -> Option<f64> {
+        let found = self.popular_packages(NAMES_KEPT_MAX).into_iter().find(|popular| popular.name == name);
         found.map(|popular| popular.demand)
     }
 
     /// Returns this node's request counts by package name, to be restored after a restart with [`Self::restore_names`].
     pub fn local_name_counts(&self) -> Vec<(String, u32)> {
         self.count_requests();
-        self.0.state().cluster.local_name_counts(NAMES_KEPT_MAX)
+        self.0.lock_state().cluster.local_name_counts(NAMES_KEPT_MAX)
     }
 
     /// Restores the request counts of an earlier run.
     pub fn restore_names(&self, names: Vec<(String, u32)>) {
         for (name, amount) in names.into_iter().take(NAMES_KEPT_MAX) {
-            self.0.feed(Input::RequestedName { name, amount });
+            self.0.handle_input(Input::RequestedName { name, amount });
         }
     }
 
@@ -97,21 +97,21 @@ impl Site {
             *name = name.take().or_else(|| tally.name.clone());
         }
         for (key, (times, name)) in sums {
-            self.0.feed(Input::RequestedOften { key, times });
+            self.0.handle_input(Input::RequestedOften { key, times });
             if let Some(name) = name {
-                let amount = times.saturating_mul(REQUEST);
-                self.0.feed(Input::RequestedName { name: name.to_string(), amount });
-                self.0.note_latest(&name, key);
+                let amount = times.saturating_mul(REQUEST_WEIGHT);
+                self.0.handle_input(Input::RequestedName { name: name.to_string(), amount });
+                self.0.record_latest(&name, key);
             }
         }
     }
 }
 
-impl Inner {
-    pub(super) fn note_latest(&self, name: &Arc<str>, key: Key) {
-        let mut latest = self.latest();
+impl SiteInner {
+    pub(super) fn record_latest(&self, name: &Arc<str>, key: Key) {
+        let mut latest = self.lock_latest();
         if latest.insert(name.clone(), key).is_none() && latest.len() > NAMES_KEPT_MAX * 2 {
-            let names = self.state().cluster.popular_names(NAMES_KEPT_MAX);
+            let names = self.lock_state().cluster.popular_names(NAMES_KEPT_MAX);
             let popular: BTreeSet<&str> = names.iter().map(|(name, _)| name.as_str()).collect();
             latest.retain(|name, _| popular.contains(&**name));
         }

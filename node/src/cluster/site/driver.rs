@@ -9,7 +9,7 @@ use imirror_protocol::{Input, Key, NodeId, Output, PeerFault};
 use tokio::sync::mpsc;
 
 use super::warnings::PeerWarning;
-use super::{Host, Inner, PurgeOrder, PurgeResult, Site, State};
+use super::{PurgeOrder, PurgeResult, Site, SiteHost, SiteInner, SiteState};
 use crate::content::KeyHash;
 use crate::os::tasks;
 
@@ -24,56 +24,56 @@ pub(super) enum BackgroundJob {
 }
 
 impl Site {
-    pub(super) async fn drive(self, mut jobs: mpsc::UnboundedReceiver<BackgroundJob>, host: Arc<dyn Host>) {
+    pub(super) async fn run_driver(self, mut jobs: mpsc::UnboundedReceiver<BackgroundJob>, host: Arc<dyn SiteHost>) {
         loop {
             let deadline = {
-                let mut state = self.0.state();
+                let mut state = self.0.lock_state();
                 state.planned = state.cluster.poll_deadline();
                 state.planned
             };
             let Some(deadline) = deadline else { return };
             tokio::select! {
                 job = jobs.recv() => if let Some(job) = job {
-                    self.run(job, host.as_ref());
+                    self.run_job(job, host.as_ref());
                 },
                 () = tokio::time::sleep_until(self.0.origin + Duration::from_micros(deadline.as_micros())) => {
                     self.count_requests();
-                    self.0.feed(Input::Tick);
+                    self.0.handle_input(Input::Tick);
                 }
                 () = self.0.sooner.notified() => {}
             }
         }
     }
 
-    fn run(&self, job: BackgroundJob, host: &dyn Host) {
+    fn run_job(&self, job: BackgroundJob, host: &dyn SiteHost) {
         let site = self.clone();
         match job {
             BackgroundJob::Dial(address) => drop(tasks::spawn("dial", async move { site.dial(address).await })),
             BackgroundJob::Copy { key, from } => {
-                let copied = host.copy(KeyHash(key.0), from);
+                let copied = host.copy_from_peer(KeyHash(key.0), from);
                 tasks::spawn("copy", async move {
                     let done = copied.await;
-                    site.0.feed(Input::Copied { key, done });
+                    site.0.handle_input(Input::Copied { key, done });
                 });
             }
             BackgroundJob::Purge { id, order } => {
                 let forgotten = host.purge(order);
                 tasks::spawn("forget", async move {
                     let objects = forgotten.await;
-                    site.0.feed(Input::Purged { id, objects });
+                    site.0.handle_input(Input::Purged { id, objects });
                 });
             }
         }
     }
 }
 
-impl Inner {
+impl SiteInner {
     /// Passes `input` to the state machine and carries out the resulting outputs.
-    pub(super) fn feed(&self, input: Input) {
-        let mut state = self.state();
+    pub(super) fn handle_input(&self, input: Input) {
+        let mut state = self.lock_state();
         state.cluster.handle(self.now(), input);
         while let Some(output) = state.cluster.poll_output() {
-            self.execute(&mut state, output);
+            self.execute_output(&mut state, output);
         }
         let deadline = state.cluster.poll_deadline();
         // Also wake the driver if there is no deadline, so that it exits after the node has left the site.
@@ -83,7 +83,7 @@ impl Inner {
         }
     }
 
-    fn execute(&self, state: &mut State, output: Output) {
+    fn execute_output(&self, state: &mut SiteState, output: Output) {
         match output {
             Output::Send { to, frame, lane } => {
                 if let Some(link) = state.links.get(&to).and_then(|links| links.last()) {
@@ -155,7 +155,7 @@ impl Inner {
         }
     }
 
-    fn members_changed(&self, state: &State) {
+    fn members_changed(&self, state: &SiteState) {
         self.alone.store(state.cluster.members().len() == 0, Ordering::Relaxed);
         self.changes.send_modify(|changes| *changes += 1);
     }

@@ -8,11 +8,11 @@ use crate::cluster::links::PeerStream;
 use crate::content::KeyHash;
 
 /// The operations that the site needs from the local node.
-pub trait Host: Send + Sync + 'static {
+pub trait SiteHost: Send + Sync + 'static {
     /// Serves a peer's request for an object.
     fn serve(&self, peer: NodeId, stream: PeerStream) -> BoxFuture<'static, ()>;
     /// Copies an object from a peer into the cache. Returns whether the object is now cached.
-    fn copy(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool>;
+    fn copy_from_peer(&self, key: KeyHash, from: NodeId) -> BoxFuture<'static, bool>;
     /// Applies a purge from another node. Returns the number of removed objects.
     fn purge(&self, order: PurgeOrder) -> BoxFuture<'static, u64>;
     /// Returns this node's current load and cache usage.

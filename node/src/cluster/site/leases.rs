@@ -5,7 +5,7 @@ use std::time::Duration;
 use imirror_protocol::{Input, Instant, Key, NodeId, Version};
 use tokio::sync::oneshot;
 
-use super::{Site, State, of};
+use super::{Site, SiteState, protocol_key};
 use crate::content::KeyHash;
 
 /// Timeout for a lease request, after which the download proceeds anyway. The state machine normally responds within
@@ -17,7 +17,7 @@ const LEASE_TIMEOUT_AT_STARTUP: Duration = Duration::from_millis(1_600);
 
 /// The equivalent of [`LEASE_TIMEOUT`] for [`Input::QueryFreshness`]. It includes the time that another node needs to
 /// revalidate.
-const CONFIRM_TIMEOUT: Duration = Duration::from_millis(5_300);
+const FRESHNESS_QUERY_TIMEOUT: Duration = Duration::from_millis(5_300);
 
 /// The result of a request for a download lease.
 #[derive(Debug)]
@@ -44,10 +44,10 @@ impl Site {
     /// Requests a download lease for `key`. `broken` is a source that has just failed. Normally completes in a fraction
     /// of a second.
     pub async fn request_lease(&self, key: &KeyHash, broken: Option<NodeId>) -> LeaseOutcome {
-        let key = of(key);
+        let key = protocol_key(key);
         let (response, answered) = oneshot::channel();
-        self.0.state().lease_requests.entry(key).or_default().push(response);
-        self.0.feed(Input::RequestLease { key, broken });
+        self.0.lock_state().lease_requests.entry(key).or_default().push(response);
+        self.0.handle_input(Input::RequestLease { key, broken });
         let is_young = self.0.origin.elapsed() < Duration::from_secs(1);
         let timeout = if is_young { LEASE_TIMEOUT_AT_STARTUP } else { LEASE_TIMEOUT };
         match tokio::time::timeout(timeout, answered).await {
@@ -63,7 +63,7 @@ impl Site {
 
     /// Checks whether any node has revalidated `key` within `age`, waiting for a revalidation that is in progress.
     pub async fn query_freshness(&self, key: &KeyHash, age: Duration) -> FreshnessOutcome {
-        let key = of(key);
+        let key = protocol_key(key);
         let ask = || {
             FreshnessOutcome::Revalidate(RevalidationLease {
                 site: self.clone(),
@@ -76,16 +76,16 @@ impl Site {
             return ask();
         }
         let (response, answered) = oneshot::channel();
-        self.0.state().freshness_queries.entry(key).or_default().push(response);
-        self.0.feed(Input::QueryFreshness { key, age });
-        match tokio::time::timeout(CONFIRM_TIMEOUT, answered).await {
+        self.0.lock_state().freshness_queries.entry(key).or_default().push(response);
+        self.0.handle_input(Input::QueryFreshness { key, age });
+        match tokio::time::timeout(FRESHNESS_QUERY_TIMEOUT, answered).await {
             Ok(Ok(Some((version, age, by)))) => FreshnessOutcome::Known { version, age, by },
             _ => ask(),
         }
     }
 }
 
-impl State {
+impl SiteState {
     pub(super) fn resolve_lease_requests(&mut self, key: Key, follow: Option<NodeId>) {
         for claim in self.lease_requests.remove(&key).unwrap_or_default() {
             let _ = claim.send(follow);
@@ -118,7 +118,7 @@ impl DownloadLease {
         let now = self.site.0.now();
         if now.since(self.reported_at) >= Self::PROGRESS_INTERVAL {
             self.reported_at = now;
-            self.site.0.feed(Input::Progress(self.key));
+            self.site.0.handle_input(Input::Progress(self.key));
         }
     }
 
@@ -130,7 +130,7 @@ impl DownloadLease {
 
 impl Drop for DownloadLease {
     fn drop(&mut self) {
-        self.site.0.feed(Input::Ended { key: self.key, stored: self.stored });
+        self.site.0.handle_input(Input::Ended { key: self.key, stored: self.stored });
     }
 }
 
@@ -153,6 +153,6 @@ impl RevalidationLease {
 impl Drop for RevalidationLease {
     fn drop(&mut self) {
         let ago = self.site.0.now().since(self.since);
-        self.site.0.feed(Input::Revalidated { key: self.key, version: self.version, ago });
+        self.site.0.handle_input(Input::Revalidated { key: self.key, version: self.version, ago });
     }
 }

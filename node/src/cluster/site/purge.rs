@@ -6,7 +6,7 @@ use imirror_protocol::message::{PurgeCause, PurgeTarget};
 use imirror_protocol::{Input, Key, NodeId};
 use tokio::sync::oneshot;
 
-use super::{Site, halves, of};
+use super::{Site, protocol_key, split_into_u64s};
 use crate::content::KeyHash;
 use crate::os::entropy;
 
@@ -35,26 +35,26 @@ pub struct PurgeResult {
 impl Site {
     /// Sends a purge that this node has already applied to all other nodes, and waits a few seconds at most for the
     /// result.
-    pub async fn purge(&self, what: PurgeTarget, cause: PurgeCause) -> PurgeResult {
+    pub async fn purge(&self, target: PurgeTarget, cause: PurgeCause) -> PurgeResult {
         let (response, answered) = oneshot::channel();
-        let [id, _] = halves(entropy::random_bytes());
-        self.0.state().orders.insert(id, response);
-        self.0.feed(Input::Purge { id, target: what, cause, response: true });
+        let [id, _] = split_into_u64s(entropy::random_bytes());
+        self.0.lock_state().orders.insert(id, response);
+        self.0.handle_input(Input::Purge { id, target, cause, response: true });
         // The timeout is needed because the state machine produces no output once this node has left the site.
         let answered = tokio::time::timeout(PURGE_TIMEOUT, answered).await;
-        self.0.state().orders.remove(&id);
+        self.0.lock_state().orders.remove(&id);
         answered.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Tells all other nodes to purge an object that upstream no longer has.
-    pub fn announce_gone(&self, what: PurgeTarget) {
-        let [id, _] = halves(entropy::random_bytes());
-        self.0.feed(Input::Purge { id, target: what, cause: PurgeCause::Gone, response: false });
+    pub fn announce_gone(&self, target: PurgeTarget) {
+        let [id, _] = split_into_u64s(entropy::random_bytes());
+        self.0.handle_input(Input::Purge { id, target, cause: PurgeCause::Gone, response: false });
     }
 
     /// See [`imirror_protocol::Cluster::is_purged`].
     pub fn is_purged(&self, names: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
-        let names: Vec<Key> = names.iter().map(of).collect();
-        self.0.state().cluster.is_purged(&names, url, age)
+        let names: Vec<Key> = names.iter().map(protocol_key).collect();
+        self.0.lock_state().cluster.is_purged(&names, url, age)
     }
 }

@@ -1,5 +1,5 @@
 //! Reports that one node requests from another to show to a user. The request is a text query, and the response is text
-//! that runs to the end of the stream. The `Host` interprets the query.
+//! that runs to the end of the stream. The `SiteHost` interprets the query.
 
 use std::io;
 use std::time::Duration;
@@ -8,8 +8,8 @@ use imirror_protocol::NodeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::{Host, Site};
-use crate::cluster::links::{PeerStream, Request};
+use super::{Site, SiteHost};
+use crate::cluster::links::{PeerStream, StreamKind};
 
 /// The maximum size of a query, in bytes. Earlier versions read only 64 bytes.
 const QUERY_MAX: u64 = 1024 * 1024;
@@ -25,7 +25,7 @@ impl Site {
     /// support the query.
     pub async fn request_report(&self, peer: NodeId, query: &str, time_limit: Duration) -> Option<Vec<u8>> {
         let asked = async {
-            let mut stream = self.open_stream(peer, Request::Report).await?;
+            let mut stream = self.open_stream(peer, StreamKind::Report).await?;
             stream.write_all(query.as_bytes()).await?;
             stream.shutdown().await?;
             let mut response = Vec::new();
@@ -38,7 +38,7 @@ impl Site {
 }
 
 /// Responds to one report query from a peer. The response is empty if the host does not recognise the query.
-pub(super) async fn respond(mut stream: PeerStream, host: &dyn Host) {
+pub(super) async fn respond_to_report_query(mut stream: PeerStream, host: &dyn SiteHost) {
     let mut query = Vec::new();
     let mut reading = (&mut stream).take(QUERY_MAX);
     if !matches!(timeout(STALL_TIMEOUT, reading.read_to_end(&mut query)).await, Ok(Ok(_))) {
@@ -53,6 +53,6 @@ pub(super) async fn respond(mut stream: PeerStream, host: &dyn Host) {
         stream.shutdown().await
     };
     if matches!(timeout(STALL_TIMEOUT, writing).await, Ok(Ok(()))) {
-        stream.sent().await;
+        stream.wait_until_sent().await;
     }
 }

@@ -23,17 +23,17 @@ use crate::cluster::identity::SERVER_NAME;
 /// Timeout for any expected event.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-const CONTROL: u8 = 1;
-const REQUEST: u8 = 2;
+const CONTROL_STREAM: u8 = 1;
+const REQUEST_STREAM: u8 = 2;
 
 /// A host that responds to every request with [`RESPONSE`], always reports that it is downloading, and records how many
 /// nodes share the uplink.
 #[derive(Default)]
-struct Answering(Arc<AtomicUsize>);
+struct RespondingHost(Arc<AtomicUsize>);
 
 const RESPONSE: &[u8] = b"here";
 
-impl Host for Answering {
+impl SiteHost for RespondingHost {
     fn serve(&self, _: NodeId, mut stream: PeerStream) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let _ = stream.write_all(RESPONSE).await;
@@ -41,7 +41,7 @@ impl Host for Answering {
         })
     }
 
-    fn copy(&self, _: KeyHash, _: NodeId) -> BoxFuture<'static, bool> {
+    fn copy_from_peer(&self, _: KeyHash, _: NodeId) -> BoxFuture<'static, bool> {
         Box::pin(async { false })
     }
 
@@ -75,12 +75,12 @@ impl Node {
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = free_address();
-        let profile = Profile { name: "lab".into(), listen: address, copies_max: 0 };
+        let profile = NodeProfile { name: "lab".into(), listen: address, copies_max: 0 };
         let site = Site::open(&identity(dir.path(), token), profile, &Clock::system());
         assert!(site.0.endpoint.is_some());
         let seeds = seeds.iter().map(SocketAddr::to_string).collect();
         let remembered_file = dir.path().join("peers");
-        let host = Answering::default();
+        let host = RespondingHost::default();
         let sharers = host.0.clone();
         site.start(Arc::new(host), DiscoveryOptions { mdns: false, seeds, remembered_file });
         Self { site, address, sharers, _dir: dir }
@@ -91,21 +91,21 @@ impl Node {
         self.site.0.warnings.lock().clone()
     }
 
-    fn knows(&self, other: &Self) -> bool {
+    fn has_member(&self, other: &Self) -> bool {
         let members = self.site.status().members;
-        members.iter().any(|member| member.node == other.site.own() && member.connected)
+        members.iter().any(|member| member.node == other.site.own_node_id() && member.connected)
     }
 
     /// Returns whether a request from this node to `other` gets the expected response.
-    async fn is_answered_by(&self, other: &Self) -> bool {
-        let Ok(mut stream) = self.site.stream(other.site.own()).await else { return false };
+    async fn gets_response_from(&self, other: &Self) -> bool {
+        let Ok(mut stream) = self.site.open_request_stream(other.site.own_node_id()).await else { return false };
         let mut response = Vec::new();
         stream.read_to_end(&mut response).await.is_ok() && response == RESPONSE
     }
 }
 
 /// A scripted peer that has a valid certificate but does not run the protocol.
-struct ByHand {
+struct ManualPeer {
     node: NodeId,
     connection: Connection,
     control: SendStream,
@@ -115,7 +115,7 @@ struct ByHand {
     _dir: TempDir,
 }
 
-impl ByHand {
+impl ManualPeer {
     /// Connects to `node` and completes the handshake.
     async fn connect(token: &Token, node: &Node) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -123,9 +123,9 @@ impl ByHand {
         let endpoint = endpoint::open(&identity, free_address(), &Arc::default()).unwrap();
         let connection = endpoint.connect(node.address, SERVER_NAME).unwrap().await.unwrap();
         let mut control = connection.open_uni().await.unwrap();
-        control.write_all(&[CONTROL]).await.unwrap();
+        control.write_all(&[CONTROL_STREAM]).await.unwrap();
         let mut theirs = connection.accept_uni().await.unwrap();
-        assert_eq!(theirs.read_u8().await.unwrap(), CONTROL);
+        assert_eq!(theirs.read_u8().await.unwrap(), CONTROL_STREAM);
         Self { node: identity.node, connection, control, _theirs: theirs, _endpoint: endpoint, _dir: dir }
     }
 
@@ -136,7 +136,7 @@ impl ByHand {
 
     /// Waits until the node closes the connection, and returns the reason that it gave.
     async fn is_disconnected(&self) -> String {
-        match within(self.connection.closed()).await {
+        match with_timeout(self.connection.closed()).await {
             ConnectionError::ApplicationClosed(close) => String::from_utf8_lossy(&close.reason).into_owned(),
             other => panic!("{other}"),
         }
@@ -144,10 +144,10 @@ impl ByHand {
 
     /// Returns whether the node still responds to a request.
     async fn is_served(&self) -> bool {
-        let (mut send, mut receive) = within(self.connection.open_bi()).await.unwrap();
-        send.write_all(&[REQUEST]).await.unwrap();
+        let (mut send, mut receive) = with_timeout(self.connection.open_bi()).await.unwrap();
+        send.write_all(&[REQUEST_STREAM]).await.unwrap();
         send.finish().unwrap();
-        within(receive.read_to_end(100)).await.unwrap() == RESPONSE
+        with_timeout(receive.read_to_end(100)).await.unwrap() == RESPONSE
     }
 }
 
@@ -165,12 +165,12 @@ fn free_address() -> SocketAddr {
     UdpSocket::bind((IpAddr::from([127, a, b, c.clamp(1, 254)]), 0)).unwrap().local_addr().unwrap()
 }
 
-async fn within<T>(work: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, work).await.expect("it takes for ever")
 }
 
-async fn until(mut is_so: impl FnMut() -> bool) {
-    within(async {
+async fn wait_until(mut is_so: impl FnMut() -> bool) {
+    with_timeout(async {
         while !is_so() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -180,28 +180,31 @@ async fn until(mut is_so: impl FnMut() -> bool) {
 
 /// Waits until all `nodes` are connected to each other.
 async fn wait_until_joined(nodes: &[&Node]) {
-    until(|| nodes.iter().all(|one| nodes.iter().all(|other| one.address == other.address || one.knows(other)))).await;
+    wait_until(|| {
+        nodes.iter().all(|one| nodes.iter().all(|other| one.address == other.address || one.has_member(other)))
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn nodes_with_the_same_token_join_and_leave() {
     let a = Node::start(&token(1), &[]);
     assert!(a.site.is_alone());
-    let mut changes = a.site.changes();
+    let mut changes = a.site.subscribe_to_changes();
     let b = Node::start(&token(1), &[a.address]);
-    within(changes.changed()).await.unwrap();
+    with_timeout(changes.changed()).await.unwrap();
     // Node `c` can learn about `a` only through `b`.
     let c = Node::start(&token(1), &[b.address]);
     wait_until_joined(&[&a, &b, &c]).await;
     assert!(!a.site.is_alone());
     for (from, to) in [(&a, &b), (&b, &a), (&a, &c), (&c, &a)] {
-        assert!(within(from.is_answered_by(to)).await);
+        assert!(with_timeout(from.gets_response_from(to)).await);
     }
-    within(c.site.leave()).await;
-    until(|| a.site.status().members.len() == 1 && b.site.status().members.len() == 1).await;
-    until(|| a.site.has_left(c.site.own()) && !a.site.has_left(b.site.own())).await;
-    assert!(!within(a.is_answered_by(&c)).await);
-    assert!(within(a.is_answered_by(&b)).await);
+    with_timeout(c.site.leave()).await;
+    wait_until(|| a.site.status().members.len() == 1 && b.site.status().members.len() == 1).await;
+    wait_until(|| a.site.has_left(c.site.own_node_id()) && !a.site.has_left(b.site.own_node_id())).await;
+    assert!(!with_timeout(a.gets_response_from(&c)).await);
+    assert!(with_timeout(a.gets_response_from(&b)).await);
     assert_eq!(a.site.counts().misbehaved + b.site.counts().misbehaved, 0);
 }
 
@@ -211,15 +214,15 @@ async fn node_with_another_token_is_refused() {
     let b = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &b]).await;
     let stranger = Node::start(&token(2), &[a.address]);
-    until(|| a.site.counts().handshakes_refused >= 1 && !a.warnings().is_empty()).await;
+    wait_until(|| a.site.counts().handshakes_refused >= 1 && !a.warnings().is_empty()).await;
     let first = a.warnings();
     assert!(first.keys().eq(&[PeerWarning::UnknownPeer]));
     // A second attempt is counted but not logged.
-    until(|| a.site.counts().handshakes_refused >= 2).await;
+    wait_until(|| a.site.counts().handshakes_refused >= 2).await;
     assert_eq!(a.warnings(), first);
     assert!(stranger.site.is_alone());
-    until(|| stranger.warnings().keys().eq(&[PeerWarning::OtherSite])).await;
-    assert!(a.knows(&b) && b.knows(&a) && within(a.is_answered_by(&b)).await);
+    wait_until(|| stranger.warnings().keys().eq(&[PeerWarning::OtherSite])).await;
+    assert!(a.has_member(&b) && b.has_member(&a) && with_timeout(a.gets_response_from(&b)).await);
     assert_eq!(a.site.status().members.len(), 1);
     assert_eq!(b.site.counts().handshakes_refused, 0);
 }
@@ -228,12 +231,12 @@ async fn node_with_another_token_is_refused() {
 async fn downloading_nodes_share_the_uplink() {
     let a = Node::start(&token(1), &[]);
     let sharers = |node: &Node| node.sharers.load(Ordering::Relaxed);
-    until(|| sharers(&a) == 1).await;
+    wait_until(|| sharers(&a) == 1).await;
     let b = Node::start(&token(1), &[a.address]);
     let c = Node::start(&token(1), &[a.address]);
-    until(|| [&a, &b, &c].iter().all(|node| sharers(node) == 3)).await;
-    within(c.site.leave()).await;
-    until(|| sharers(&a) == 2 && sharers(&b) == 2).await;
+    wait_until(|| [&a, &b, &c].iter().all(|node| sharers(node) == 3)).await;
+    with_timeout(c.site.leave()).await;
+    wait_until(|| sharers(&a) == 2 && sharers(&b) == 2).await;
 }
 
 #[tokio::test]
@@ -241,12 +244,12 @@ async fn peer_responds_only_to_known_report_queries() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &b]).await;
-    let ask = |query: &'static str| a.site.request_report(b.site.own(), query, TIMEOUT);
+    let ask = |query: &'static str| a.site.request_report(b.site.own_node_id(), query, TIMEOUT);
     assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
     let too_long = "how are you".repeat(6);
-    let too_long = a.site.request_report(b.site.own(), &too_long, TIMEOUT);
+    let too_long = a.site.request_report(b.site.own_node_id(), &too_long, TIMEOUT);
     assert_eq!((ask("who are you").await, ask("").await, too_long.await), (None, None, None));
-    let nobody = a.site.request_report(a.site.own(), "how are you", TIMEOUT);
+    let nobody = a.site.request_report(a.site.own_node_id(), "how are you", TIMEOUT);
     assert_eq!(nobody.await, None);
     assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
 }
@@ -259,17 +262,17 @@ async fn invalid_certificate_is_refused_counted_and_logged_once() {
     let mut refused = 0;
     for (issuer, expired) in [(1, true), (2, false)] {
         // The peer accepts the node's certificate, but the node must reject the peer's.
-        let shown = Identity::that_shows(&token(1), &token(issuer), expired);
+        let shown = Identity::presenting_certificate(&token(1), &token(issuer), expired);
         let address = free_address();
         let endpoint = endpoint::open(&shown, address, &Arc::default()).unwrap();
         let mut warnings = BTreeMap::new();
         for time in 0..3 {
-            if let Ok(connection) = within(endpoint.connect(a.address, SERVER_NAME).unwrap()).await {
-                assert!(within(connection.accept_uni()).await.is_err(), "it is told nothing");
+            if let Ok(connection) = with_timeout(endpoint.connect(a.address, SERVER_NAME).unwrap()).await {
+                assert!(with_timeout(connection.accept_uni()).await.is_err(), "it is told nothing");
             }
             refused += 1;
             let is_complained_of = || a.warnings().contains_key(&PeerWarning::UnknownPeer);
-            until(|| a.site.counts().handshakes_refused >= refused && is_complained_of()).await;
+            wait_until(|| a.site.counts().handshakes_refused >= refused && is_complained_of()).await;
             if time > 0 {
                 assert_eq!(a.warnings(), warnings, "the log is as before");
             }
@@ -278,7 +281,11 @@ async fn invalid_certificate_is_refused_counted_and_logged_once() {
     }
     assert_eq!(a.site.counts().handshakes_refused, refused);
     assert_eq!((a.warnings().len(), a.site.status().members.len()), (1, 1));
-    assert!(a.knows(&b) && within(a.is_answered_by(&b)).await && within(b.is_answered_by(&a)).await);
+    assert!(
+        a.has_member(&b)
+            && with_timeout(a.gets_response_from(&b)).await
+            && with_timeout(b.gets_response_from(&a)).await
+    );
 }
 
 #[tokio::test]
@@ -297,12 +304,16 @@ async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
         }
         noise.send_to(&packet[..i * 7 % 1400], a.address).unwrap();
     }
-    assert!(a.knows(&b) && within(a.is_answered_by(&b)).await && within(b.is_answered_by(&a)).await);
+    assert!(
+        a.has_member(&b)
+            && with_timeout(a.gets_response_from(&b)).await
+            && with_timeout(b.gets_response_from(&a)).await
+    );
     let c = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &b, &c]).await;
     // Packets that look like Initial packets pass the filter and are not counted. The kernel may also have dropped some
     // packets.
-    until(|| (500..=1100).contains(&a.site.counts().noise)).await;
+    wait_until(|| (500..=1100).contains(&a.site.counts().noise)).await;
     assert_eq!((b.site.counts().noise, c.site.counts().noise), (0, 0));
 }
 
@@ -310,7 +321,7 @@ async fn random_udp_packets_are_counted_and_do_not_disturb_the_site() {
 async fn peer_sending_malformed_frames_is_banned() {
     let a = Node::start(&token(1), &[]);
     // Send malformed `Hello` frames.
-    let mut peer = ByHand::connect(&token(1), &a).await;
+    let mut peer = ManualPeer::connect(&token(1), &a).await;
     for _ in 0..10 {
         let _ = peer.control.write_all(&[1, 1, 0xff]).await;
     }
@@ -329,31 +340,31 @@ async fn a_frame_that_is_too_long_ends_the_connection() {
     // The headers have an invalid length, a length above the frame limit, and a length above the 64-byte limit of kind
     // 5. The node must not wait for the body.
     for header in [[200, 0xff, 0xff, 0xff], [200, 0xff, 0xff, 0x7f], [5, 0xff, 0xff, 3]] {
-        let mut peer = ByHand::connect(&token(1), &a).await;
+        let mut peer = ManualPeer::connect(&token(1), &a).await;
         peer.send_message(&header).await;
         peer.is_disconnected().await;
     }
     assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (3, 3), "each is another node");
-    assert!(a.knows(&b) && within(a.is_answered_by(&b)).await);
+    assert!(a.has_member(&b) && with_timeout(a.gets_response_from(&b)).await);
 }
 
 #[tokio::test]
 async fn unknown_frame_kinds_and_streams_are_ignored() {
     let a = Node::start(&token(1), &[]);
-    let mut peer = ByHand::connect(&token(1), &a).await;
+    let mut peer = ManualPeer::connect(&token(1), &a).await;
     peer.control.write_all(&[200, 3, 1, 2, 3]).await.unwrap();
     peer.connection.send_datagram(Bytes::from_static(&[200, 1, 7])).unwrap();
     // The node refuses additional unidirectional streams, including a second control stream, and streams with an
     // unknown request kind.
-    for first in [CONTROL, 77] {
+    for first in [CONTROL_STREAM, 77] {
         let mut stream = peer.connection.open_uni().await.unwrap();
         stream.write_all(&[first]).await.unwrap();
-        assert!(within(stream.stopped()).await.unwrap().is_some());
+        assert!(with_timeout(stream.stopped()).await.unwrap().is_some());
     }
     let (mut send, mut receive) = peer.connection.open_bi().await.unwrap();
     send.write_all(&[77]).await.unwrap();
-    assert!(within(send.stopped()).await.unwrap().is_some());
-    let nothing = within(receive.read_to_end(100)).await;
+    assert!(with_timeout(send.stopped()).await.unwrap().is_some());
+    let nothing = with_timeout(receive.read_to_end(100)).await;
     assert!(matches!(&nothing, Ok(bytes) if bytes.is_empty()) || matches!(nothing, Err(ReadToEndError::Read(_))));
     assert!(peer.is_served().await);
     assert_eq!(a.site.counts().misbehaved, 0);
@@ -362,11 +373,11 @@ async fn unknown_frame_kinds_and_streams_are_ignored() {
 #[tokio::test]
 async fn flooding_peer_is_banned() {
     let a = Node::start(&token(1), &[]);
-    let peer = ByHand::connect(&token(1), &a).await;
+    let peer = ManualPeer::connect(&token(1), &a).await;
     // Fill a datagram with empty frames of an unknown kind.
     let datagram = Bytes::from([200, 0].repeat(500));
     let flood = async { while peer.connection.send_datagram_wait(datagram.clone()).await.is_ok() {} };
-    within(flood).await;
+    with_timeout(flood).await;
     assert_eq!(peer.is_disconnected().await, PeerFault::Banned.to_string());
     let sound = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &sound]).await;
@@ -377,7 +388,7 @@ async fn repeated_messages_are_ignored_without_penalty() {
     let a = Node::start(&token(1), &[]);
     let b = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &b]).await;
-    let mut peer = ByHand::connect(&token(1), &a).await;
+    let mut peer = ManualPeer::connect(&token(1), &a).await;
     let node = peer.node;
     let incarnation = Incarnation(7);
     let head = |beat| Head {
@@ -391,12 +402,12 @@ async fn repeated_messages_are_ignored_without_penalty() {
         draining: false,
         bytes: 0,
     };
-    let heads = |beat| Message::Heads(ExtendedVec::of([head(beat)])).encode();
+    let heads = |beat| Message::Heads(ExtendedVec::truncated([head(beat)])).encode();
     let hello = Message::Hello(Hello {
         version: VERSION,
         oldest: VERSION,
         incarnation,
-        addresses: BoundedVec::of([]),
+        addresses: BoundedVec::truncated([]),
         yours: Incarnation(0),
         members: 0,
         name: Appended::default(),
@@ -406,7 +417,7 @@ async fn repeated_messages_are_ignored_without_penalty() {
     peer.send_message(&hello).await;
     peer.send_message(&heads(3)).await;
     let known = || a.site.status().members.iter().find(|member| member.node == node).map(|member| member.head);
-    until(|| known() == Some(Some(head(3)))).await;
+    wait_until(|| known() == Some(Some(head(3)))).await;
     // Replay the old messages many times, on the stream and as datagrams.
     for old in [hello, heads(1), heads(2), heads(3)] {
         for _ in 0..100 {
@@ -416,9 +427,9 @@ async fn repeated_messages_are_ignored_without_penalty() {
     }
     // This message follows all replays on the stream, so its effect shows that they were processed.
     peer.send_message(&heads(4)).await;
-    until(|| known() == Some(Some(head(4)))).await;
+    wait_until(|| known() == Some(Some(head(4)))).await;
     assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (0, 0));
-    assert!(peer.is_served().await && a.knows(&b) && within(a.is_answered_by(&b)).await);
+    assert!(peer.is_served().await && a.has_member(&b) && with_timeout(a.gets_response_from(&b)).await);
 }
 
 #[tokio::test]
@@ -444,7 +455,7 @@ async fn replayed_udp_packets_are_ignored() {
     };
     let run = async {
         wait_until_joined(&[&a, &b]).await;
-        assert!(within(b.is_answered_by(&a)).await);
+        assert!(with_timeout(b.gets_response_from(&a)).await);
         // Replay the packets from the relay's address and from a different one.
         let elsewhere = tokio::net::UdpSocket::bind(free_address()).await.unwrap();
         let packets = kept.lock().clone();
@@ -453,13 +464,13 @@ async fn replayed_udp_packets_are_ignored() {
             elsewhere.send_to(packet, a.address).await.unwrap();
         }
         // These requests arrive after the replayed packets.
-        assert!(within(b.is_answered_by(&a)).await && within(a.is_answered_by(&b)).await);
+        assert!(with_timeout(b.gets_response_from(&a)).await && with_timeout(a.gets_response_from(&b)).await);
         let SiteCounts { handshakes_refused, misbehaved, .. } = a.site.counts();
         assert_eq!((handshakes_refused, misbehaved, a.warnings().len()), (0, 0, 0));
-        assert!(a.knows(&b) && b.knows(&a) && a.site.status().members.len() == 1);
+        assert!(a.has_member(&b) && b.has_member(&a) && a.site.status().members.len() == 1);
         // Once the connection is gone, a replayed first packet looks like a new handshake that never completes.
-        within(b.site.leave()).await;
-        within(async {
+        with_timeout(b.site.leave()).await;
+        with_timeout(async {
             while a.site.counts().handshakes_refused == 0 {
                 elsewhere.send_to(&packets[0], a.address).await.unwrap();
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -475,7 +486,7 @@ async fn replayed_udp_packets_are_ignored() {
 #[tokio::test]
 async fn request_streams_without_data_time_out() {
     let a = Node::start(&token(1), &[]);
-    let peer = ByHand::connect(&token(1), &a).await;
+    let peer = ManualPeer::connect(&token(1), &a).await;
     let mut silent = Vec::new();
     while let Some(stream) = peer.connection.open_bi().now_or_never() {
         silent.push(stream.unwrap());
@@ -483,10 +494,10 @@ async fn request_streams_without_data_time_out() {
     assert_eq!(silent.len(), 32);
     // Using the last stream implicitly opens all earlier ones on the node.
     let (send, receive) = silent.last_mut().unwrap();
-    send.write_all(&[REQUEST]).await.unwrap();
-    assert_eq!(within(receive.read_to_end(100)).await.unwrap(), RESPONSE);
+    send.write_all(&[REQUEST_STREAM]).await.unwrap();
+    assert_eq!(with_timeout(receive.read_to_end(100)).await.unwrap(), RESPONSE);
     for (send, _receive) in silent {
-        assert!(within(send.stopped()).await.unwrap().is_some());
+        assert!(with_timeout(send.stopped()).await.unwrap().is_some());
     }
     for _ in 0..32 {
         assert!(peer.is_served().await);
@@ -494,12 +505,12 @@ async fn request_streams_without_data_time_out() {
 }
 
 /// A node on its own runtime, which is frozen except during [`Self::run`].
-struct Still {
+struct PausableNode {
     runtime: runtime::Runtime,
     node: Node,
 }
 
-impl Still {
+impl PausableNode {
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let runtime = runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let node = runtime.block_on(async { Node::start(token, seeds) });
@@ -515,27 +526,27 @@ impl Still {
 fn lease_is_granted_when_the_coordinator_is_frozen() {
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let a = runtime.block_on(async { Node::start(&token(1), &[]) });
-    let b = Still::start(&token(1), &[a.address]);
+    let b = PausableNode::start(&token(1), &[a.address]);
     let held = KeyHash([1; 16]);
     // While both nodes run, the second requester is directed to the lease holder.
     let _grant = b.run(async {
         wait_until_joined(&[&a, &b.node]).await;
-        let lease = within(b.node.site.request_lease(&held, None)).await;
+        let lease = with_timeout(b.node.site.request_lease(&held, None)).await;
         assert!(matches!(lease, LeaseOutcome::Granted(_)), "{lease:?}");
         let site = a.site.clone();
         let second = runtime.spawn(async move { site.request_lease(&held, None).await });
-        let second = within(second).await.unwrap();
-        assert!(matches!(second, LeaseOutcome::Follow(peer) if peer == b.node.site.own()), "{second:?}");
+        let second = with_timeout(second).await.unwrap();
+        assert!(matches!(second, LeaseOutcome::Follow(peer) if peer == b.node.site.own_node_id()), "{second:?}");
         lease
     });
     // Node `b` is now frozen but still connected, and it is the coordinator for about half of the keys.
     runtime.block_on(async {
         for number in 2..34 {
-            let claimed = within(a.site.request_lease(&KeyHash([number; 16]), None)).await;
+            let claimed = with_timeout(a.site.request_lease(&KeyHash([number; 16]), None)).await;
             assert!(matches!(claimed, LeaseOutcome::Granted(_)), "{claimed:?}");
         }
-        let claimed = within(a.site.request_lease(&held, Some(b.node.site.own()))).await;
+        let claimed = with_timeout(a.site.request_lease(&held, Some(b.node.site.own_node_id()))).await;
         assert!(matches!(claimed, LeaseOutcome::Granted(_)), "{claimed:?}");
-        assert!(a.site.0.state().lease_requests.is_empty());
+        assert!(a.site.0.lock_state().lease_requests.is_empty());
     });
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use imirror_protocol::{NodeId, PeerFault};
 
-use super::Inner;
+use super::SiteInner;
 
 /// The maximum number of causes tracked at the same time. Further causes are not logged.
 const WARNINGS_MAX: usize = 256;
@@ -25,7 +25,7 @@ pub(super) enum PeerWarning {
     Duplicate,
 }
 
-impl Inner {
+impl SiteInner {
     /// Calls `log` unless the same complaint was logged within `WARNING_INTERVAL`.
     pub(super) fn warn_rate_limited(&self, warning: PeerWarning, log: impl FnOnce()) {
         let now = tokio::time::Instant::now();

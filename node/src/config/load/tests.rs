@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::{AccessLog, CacheSize, ClientNetwork, OtherContent, Window};
+use crate::config::{AccessLog, CacheSize, ClientNetwork, FreshnessWindow, OtherContent};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,7 +19,7 @@ impl Machine {
         path
     }
 
-    fn here(&self, is_root: bool, variables: &[(&str, &str)]) -> ProcessEnvironment {
+    fn environment(&self, is_root: bool, variables: &[(&str, &str)]) -> ProcessEnvironment {
         let home = self.0.path().join("home").display().to_string();
         let mut all: BTreeMap<String, String> = [("HOME".to_owned(), home)].into();
         all.extend(variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())));
@@ -27,7 +27,7 @@ impl Machine {
     }
 
     fn load(&self, variables: &[(&str, &str)]) -> Result<LoadedConfig, String> {
-        load(&Overrides::default(), &self.here(true, variables)).map_err(|e| self.relative(&e.to_string()))
+        load(&Overrides::default(), &self.environment(true, variables)).map_err(|e| self.relative(&e.to_string()))
     }
 
     fn relative(&self, text: &str) -> String {
@@ -35,14 +35,14 @@ impl Machine {
     }
 }
 
-fn of_text(text: &str) -> Result<LoadedConfig, String> {
+fn load_from_text(text: &str) -> Result<LoadedConfig, String> {
     let machine = Machine::new();
     machine.write("etc/imirror/imirror.toml", text);
     machine.load(&[])
 }
 
 fn origin(loaded: &LoadedConfig, key: &str) -> String {
-    loaded.shown.iter().find(|shown| shown.key == key).unwrap().origin.clone()
+    loaded.settings.iter().find(|shown| shown.key == key).unwrap().origin.clone()
 }
 
 #[test]
@@ -53,7 +53,10 @@ fn empty_configuration_gives_working_defaults() {
     assert_eq!((config.name.as_str(), config.listen), ("lab1", "[::]:3142".parse().unwrap()));
     assert_eq!(config.memory_size, 256 << 20);
     assert!(matches!(config.cache_size, CacheSize::Bytes(bytes) if bytes > 0 && bytes <= 50 << 30));
-    assert_eq!((config.freshness.metadata, config.freshness.package), (Window::Revalidate, Window::Revalidate));
+    assert_eq!(
+        (config.freshness.metadata, config.freshness.package),
+        (FreshnessWindow::Revalidate, FreshnessWindow::Revalidate)
+    );
     let permits = |address: &str| {
         let address: IpAddr = address.parse().unwrap();
         // Ignore `Neighbours`, because the machine that runs the test can be on any network.
@@ -88,7 +91,7 @@ fn empty_configuration_gives_working_defaults() {
 
 #[test]
 fn every_documented_key_is_accepted() {
-    let loaded = of_text(
+    let loaded = load_from_text(
         r#"
 name = "lab2"
 listen = "[::]:3142"
@@ -149,13 +152,13 @@ access = "json"
         config.repos["fedora"].upstreams,
         ["https://mirror1.example.org/pub/fedora", "http://mirror2.example.org/fedora"]
     );
-    assert_eq!(config.freshness.metadata, Window::For(Duration::from_secs(60)));
-    assert_eq!((config.freshness.package, config.freshness.other), (Window::Immutable, OtherContent::Pass));
+    assert_eq!(config.freshness.metadata, FreshnessWindow::For(Duration::from_secs(60)));
+    assert_eq!((config.freshness.package, config.freshness.other), (FreshnessWindow::Immutable, OtherContent::Pass));
     assert_eq!((config.helper.window, config.icp.listen.unwrap().port()), (Some((60, 360)), 3130));
     assert_eq!(config.log.access, AccessLog::Json);
     assert_eq!(config.site.token.as_ref().unwrap().to_text(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72");
     assert!(!format!("{loaded:?}").contains("or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72"), "secrets are not shown");
-    for key in keys::all() {
+    for key in keys::all_keys() {
         assert!(origin(&loaded, key.name).contains("imirror.toml:"), "{} is not in this test", key.name);
     }
 }
@@ -237,10 +240,10 @@ fn invalid_values_are_reported_with_file_and_line() {
             "2: `helper.interval` = \"0s\": expected a duration above 0 such as \"60s\", \"10m\", \"1h\" or \"2d\"",
         ),
     ] {
-        let error = of_text(text).unwrap_err();
+        let error = load_from_text(text).unwrap_err();
         assert_eq!(error, format!("the configuration is invalid\n  etc/imirror/imirror.toml:{problem}"));
     }
-    let several = of_text("listen = \"x\"\n[log]\naccess = \"loud\"").unwrap_err();
+    let several = load_from_text("listen = \"x\"\n[log]\naccess = \"loud\"").unwrap_err();
     assert_eq!(several.lines().count(), 3, "{several}");
 }
 
@@ -275,7 +278,8 @@ fn flags_override_variables_which_override_files() {
     let variables =
         [("IMIRROR_LISTEN", "127.0.0.1:3"), ("IMIRROR_CLIENTS_CONNECT_PORTS", "443,80"), ("IMIRROR_PORT", "tcp://x")];
     let flags = vec![("--listen".to_owned(), "listen".to_owned(), "127.0.0.1:4".to_owned())];
-    let loaded = load(&Overrides { settings: flags, ..Overrides::default() }, &machine.here(true, &variables)).unwrap();
+    let loaded =
+        load(&Overrides { settings: flags, ..Overrides::default() }, &machine.environment(true, &variables)).unwrap();
     let config = &loaded.config;
     assert_eq!((config.name.as_str(), config.listen.port(), config.log.access), ("c", 4, AccessLog::Json));
     assert_eq!(config.clients.connect_ports, [443, 80]);
@@ -285,7 +289,7 @@ fn flags_override_variables_which_override_files() {
     assert_eq!(machine.relative(&origin(&loaded, "log.access")), "etc/imirror/imirror.toml:4");
     assert_eq!(loaded.warnings, ["ignoring the unknown environment variable IMIRROR_PORT"]);
     let named = Overrides { file: Some(machine.0.path().join("missing.toml")), ..Overrides::default() };
-    let error = load(&named, &machine.here(true, &[])).unwrap_err().to_string();
+    let error = load(&named, &machine.environment(true, &[])).unwrap_err().to_string();
     assert!(machine.relative(&error).contains("missing.toml:1: cannot be read: No such file"), "{error}");
 }
 
@@ -293,8 +297,9 @@ fn flags_override_variables_which_override_files() {
 fn unprivileged_user_gets_xdg_directories() {
     let machine = Machine::new();
     machine.write("etc/imirror/imirror.toml", "name = \"machine\"");
-    let of_user =
-        |variables: &[(&str, &str)]| load(&Overrides::default(), &machine.here(false, variables)).unwrap().config;
+    let of_user = |variables: &[(&str, &str)]| {
+        load(&Overrides::default(), &machine.environment(false, variables)).unwrap().config
+    };
     let config = of_user(&[]);
     let shown = |path: &Path| machine.relative(&path.display().to_string());
     assert_eq!(config.name, "machine");
@@ -335,7 +340,7 @@ fn environment_proxy_applies_only_if_none_is_configured() {
     let loaded = machine.load(&set).unwrap();
     assert_eq!(loaded.config.upstream.proxy.as_ref().unwrap().host, "squid");
     assert!(loaded.config.upstream.no_proxy.is_empty(), "a configured proxy is never gone round");
-    let shown = loaded.shown.iter().find(|shown| shown.key == "upstream.proxy").unwrap();
+    let shown = loaded.settings.iter().find(|shown| shown.key == "upstream.proxy").unwrap();
     assert_eq!(shown.value.as_deref(), Some("\"https://(secret)@squid:3128\""));
 
     let loaded = machine.load(&[env[0], ("IMIRROR_UPSTREAM_PROXY", "")]).unwrap();

@@ -51,7 +51,7 @@ impl Components {
             return Err(Fault::bad_request("specify a package name, a file name or a URL"));
         }
         let (here, elsewhere) = tokio::join!(self.file_histories(name), self.peer_file_histories(name));
-        let files = merged(here?, elsewhere);
+        let files = merge_histories(here?, elsewhere);
         let mut why = Explanation {
             name: name.into(),
             more: files.len().saturating_sub(FOUND_MAX) as u64,
@@ -75,7 +75,7 @@ impl Components {
         };
         let mut known: Vec<FileHistory> =
             files.into_iter().map(|(url, requests)| self.file_history(&url, requests)).collect();
-        sort(&mut known);
+        sort_histories(&mut known);
         known.truncate(REPORTED_MAX);
         Ok(known)
     }
@@ -89,25 +89,26 @@ impl Components {
         };
         let failures = self.telemetry.failures().into_iter().filter(|failure| is_it(&failure.what));
         let failures = failures.map(|failure| Reason { at: failure.at, url: failure.what, why: failure.why });
-        let reasons = reasons::matching(is_it).into_iter().chain(failures).collect();
+        let reasons = reasons::reasons_matching(is_it).into_iter().chain(failures).collect();
         FileHistory { url: url.to_string(), requests, reasons }
     }
 
     async fn files_at(&self, url: Url) -> Result<Vec<(Url, Vec<Request>)>, Fault> {
         let (telemetry, logged) = (self.telemetry.clone(), logged_url(url.as_str()));
-        let search = move || requests(&telemetry, &logged, |url| url == logged);
-        Ok(vec![(url, tasks::blocking("what became of a URL", search).await.map_err(ended)?)])
+        let search = move || logged_requests(&telemetry, &logged, |url| url == logged);
+        Ok(vec![(url, tasks::run_blocking("what became of a URL", search).await.map_err(task_fault)?)])
     }
 
     /// Returns the files that match `name`, each with its past requests.
     async fn files_named(&self, name: String) -> Result<Vec<(Url, Vec<Request>)>, Fault> {
         let (store, generations, telemetry) =
-            (self.proxy.handles().store.clone(), self.generations.clone(), self.telemetry.clone());
+            (self.proxy.services().store.clone(), self.generations.clone(), self.telemetry.clone());
         let search = move || {
-            let past_requests = requests(&telemetry, search_term(&name), |url| matches_name(url, &name));
-            (stored(&store, &name), listed(&generations, &name), past_requests)
+            let past_requests = logged_requests(&telemetry, search_term(&name), |url| matches_name(url, &name));
+            (stored_urls_named(&store, &name), listed_urls_named(&generations, &name), past_requests)
         };
-        let (stored, listed, past_requests) = tasks::blocking("files of a name", search).await.map_err(ended)?;
+        let (stored, listed, past_requests) =
+            tasks::run_blocking("files of a name", search).await.map_err(task_fault)?;
         // Group by cache key, so that the same file on different mirrors appears once.
         let mut files: BTreeMap<Url, Vec<Request>> = BTreeMap::new();
         for url in stored.into_iter().chain(listed) {
@@ -124,7 +125,7 @@ impl Components {
     }
 }
 
-fn ended(error: JoinError) -> Fault {
+fn task_fault(error: JoinError) -> Fault {
     Fault::internal(format!("the search was interrupted: {error}"))
 }
 
@@ -134,7 +135,7 @@ fn logged_url(url: &str) -> String {
 }
 
 /// Merges the results from peers into this node's results, so that each file appears once.
-fn merged(mut files: Vec<FileHistory>, elsewhere: Vec<(String, Vec<FileHistory>)>) -> Vec<FileHistory> {
+fn merge_histories(mut files: Vec<FileHistory>, elsewhere: Vec<(String, Vec<FileHistory>)>) -> Vec<FileHistory> {
     for (node, known) in elsewhere {
         for mut theirs in known {
             theirs.requests.iter_mut().for_each(|request| request.node = Some(node.clone()));
@@ -147,12 +148,12 @@ fn merged(mut files: Vec<FileHistory>, elsewhere: Vec<(String, Vec<FileHistory>)
             }
         }
     }
-    sort(&mut files);
+    sort_histories(&mut files);
     files
 }
 
 /// Sorts each file's requests and log events newest first, and the files by their most recent request.
-fn sort(files: &mut [FileHistory]) {
+fn sort_histories(files: &mut [FileHistory]) {
     for file in &mut *files {
         file.requests.sort_by_key(|request| std::cmp::Reverse(request.at));
         file.reasons.sort_by_key(|reason| std::cmp::Reverse(reason.at));
@@ -162,7 +163,7 @@ fn sort(files: &mut [FileHistory]) {
     });
 }
 
-fn requests(telemetry: &Arc<Telemetry>, part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
+fn logged_requests(telemetry: &Arc<Telemetry>, part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
     telemetry.access_log().map_or_else(Vec::new, |log| log.search(part, wanted))
 }
 
@@ -185,10 +186,10 @@ fn is_name_of(called: &str, name: &str) -> bool {
     called == name || called.rsplit_once(':').is_some_and(|(package, _)| package == name)
 }
 
-fn stored(store: &Store, name: &str) -> Vec<Url> {
+fn stored_urls_named(store: &Store, name: &str) -> Vec<Url> {
     let mut found = Vec::new();
     // If the store's index cannot be read, the search just finds nothing there.
-    let _ = store.each(|entry| {
+    let _ = store.for_each_entry(|entry| {
         if found.len() < MATCHES_MAX && matches_name(entry.url.as_str(), name) {
             found.push(entry.url.clone());
         }
@@ -197,10 +198,10 @@ fn stored(store: &Store, name: &str) -> Vec<Url> {
 }
 
 /// Returns the URL of the newest matching package in each package index.
-fn listed(generations: &Generations, name: &str) -> Vec<Url> {
+fn listed_urls_named(generations: &Generations, name: &str) -> Vec<Url> {
     let mut found = Vec::new();
     for view in generations.views() {
-        for list in &view.lists {
+        for list in &view.catalogues {
             let paths = (0..list.len()).filter_map(|index| list.summary(index));
             let paths = paths.filter(|brief| brief.path.contains(search_term(name)) && matches_name(brief.path, name));
             let newest = paths.max_by(|a, b| list.metadata().compare_versions(a.version, b.version));
@@ -230,7 +231,7 @@ mod tests {
         let known = |url: &str, requests| FileHistory { url: url.into(), requests, reasons: Vec::new() };
         let here = vec![known("a", vec![request(3, "x")])];
         let there = vec![known("a", vec![request(4, "y"), request(1, "z")]), known("b", vec![request(9, "y")])];
-        let files = merged(here, vec![("lab2".into(), there)]);
+        let files = merge_histories(here, vec![("lab2".into(), there)]);
         let said = |file: &FileHistory| -> Vec<String> {
             let node = |request: &Request| request.node.clone().unwrap_or_default();
             file.requests.iter().map(|request| format!("{} {}", request.client, node(request))).collect()

@@ -5,20 +5,20 @@
 
 use std::io::{self, BufRead, Read};
 
-use crate::family::package::{Package, Relations, VALUE_MAX, checked, checked_path, invalid_data};
+use crate::family::package::{Package, Relations, VALUE_MAX, checked_path, checked_value, invalid_data};
 use crate::family::tar;
 
 /// Maximum line length in bytes. Lines can be long, because some packages provide thousands of commands.
 const LINE_MAX: usize = 1024 * 1024;
 
-pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let mut is_index = false;
-    tar::files(input, |path, content| {
+    tar::for_each_file(input, |path, content| {
         if path != "APKINDEX" {
             return Ok(());
         }
         is_index = true;
-        index(content, each)
+        read_index_text(content, each)
     })?;
     if is_index { Ok(()) } else { Err(invalid_data("not a valid APKINDEX file")) }
 }
@@ -33,7 +33,7 @@ struct PartialPackage {
     relations: Relations,
 }
 
-fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+fn read_index_text(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let (mut line, mut number) = (Vec::new(), 0u64);
     let mut package = PartialPackage::default();
     loop {
@@ -54,7 +54,7 @@ fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<
                 }
             }
             (_, Some((key, value))) => {
-                package.take(key, value).map_err(|e| invalid_data(format!("line {number}: {e}")))?
+                package.set_field(key, value).map_err(|e| invalid_data(format!("line {number}: {e}")))?
             }
             _ => return Err(invalid_data(format!("line {number} is not a valid field"))),
         }
@@ -65,8 +65,8 @@ fn index(content: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<
 }
 
 impl PartialPackage {
-    fn take(&mut self, key: &str, value: &str) -> io::Result<()> {
-        let set = |place: &mut String| checked(value).map(|value| value.clone_into(place));
+    fn set_field(&mut self, key: &str, value: &str) -> io::Result<()> {
+        let set = |place: &mut String| checked_value(value).map(|value| value.clone_into(place));
         match key {
             "P" => set(&mut self.name)?,
             "V" => set(&mut self.version)?,
@@ -97,12 +97,12 @@ mod tests {
     use super::*;
     use crate::family::tar::tests::{archive, entry};
 
-    fn listed(index: &str) -> io::Result<Vec<Package>> {
+    fn parse_packages(index: &str) -> io::Result<Vec<Package>> {
         // In a real index, the signature archive has no end-of-archive marker.
         let signature = entry(".SIGN.RSA.example.rsa.pub", b'0', b"signature");
         let bytes = [signature, archive(&[("DESCRIPTION", "v3.20"), ("APKINDEX", index)])].concat();
         let mut packages = Vec::new();
-        read(&bytes[..], &mut |package| {
+        read_packages(&bytes[..], &mut |package| {
             packages.push(package);
             Ok(())
         })?;
@@ -114,24 +114,24 @@ mod tests {
         let text = "C:Q1pGb0JUgqBf6pnUZYBVT0+3JCnho=\nP:busybox\nV:1.36.1-r29\nA:x86_64\nS:509600\nI:962560\nT:Size: small\nU:https://example.org/\n\
                     L:GPL-2.0-only\no:busybox\nm:X <x@example.org>\nt:1718042369\nc:abc\nk:100\nD:so:libc.musl-x86_64.so.1\n\
                     p:/bin/sh cmd:busybox=1.36.1-r29\ni:a b\n\n\r\nP:a\r\nV:1_rc1\r\nS:0\r\nF:usr\r\n\r\n";
-        let packages = listed(text).unwrap();
+        let packages = parse_packages(text).unwrap();
         assert_eq!(packages.len(), 2);
         let first = &packages[0];
         assert_eq!((&*first.path, &*first.arch, first.size), ("busybox-1.36.1-r29.apk", "x86_64", 509_600));
         assert_eq!((&first.digest, &*first.relations.needs), (&None, "so:libc.musl-x86_64.so.1"));
         assert_eq!(first.relations.provides, "/bin/sh cmd:busybox=1.36.1-r29");
         assert_eq!(packages[1].path, "a-1_rc1.apk");
-        assert_eq!(listed("P:a\nV:1\nS:1").unwrap().len(), 1, "the last line may have no end");
-        assert_eq!(listed("").unwrap(), []);
+        assert_eq!(parse_packages("P:a\nV:1\nS:1").unwrap().len(), 1, "the last line may have no end");
+        assert_eq!(parse_packages("").unwrap(), []);
     }
 
     #[test]
     fn malformed_index_is_rejected() {
         let text =
             "P:a\nV:1\n\nP:a\nV:1\nS:x\n\nP:../a\nV:1\nS:1\n\nP:a/b\nV:1\nS:1\n\nP:\u{0}\nV:1\nS:1\n\nP:b\nV:1\nS:1\n";
-        assert_eq!(listed(text).unwrap().len(), 1, "one that makes no sense costs no other");
-        assert!(listed("nothing\n").is_err());
-        assert!(listed(&format!("P:a\nV:1\nS:1\nD:{}", "x".repeat(LINE_MAX))).is_err());
-        assert!(read(&archive(&[("other", "")])[..], &mut |_| Ok(())).is_err());
+        assert_eq!(parse_packages(text).unwrap().len(), 1, "one that makes no sense costs no other");
+        assert!(parse_packages("nothing\n").is_err());
+        assert!(parse_packages(&format!("P:a\nV:1\nS:1\nD:{}", "x".repeat(LINE_MAX))).is_err());
+        assert!(read_packages(&archive(&[("other", "")])[..], &mut |_| Ok(())).is_err());
     }
 }

@@ -7,15 +7,15 @@ use std::io::{self, BufRead};
 use super::{Alpine, apkindex, version};
 use crate::family::listing::{Listing, RepositoryDirs, release_number};
 use crate::family::relation::{Comparison, Dependency, Relation, joined_relation};
-use crate::family::{Metadata, Package, SignatureLocation};
+use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
-impl Metadata for Alpine {
+impl MetadataFormat for Alpine {
     fn format_tag(&self) -> u8 {
         b'p'
     }
 
-    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
         (name == "APKINDEX.tar.gz").then(|| RepositoryDirs::all(dir))
     }
 
@@ -23,20 +23,24 @@ impl Metadata for Alpine {
         false
     }
 
-    fn root_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
         None
     }
 
-    fn signature(&self, _: &str) -> SignatureLocation {
+    fn signature_location(&self, _: &str) -> SignatureLocation {
         SignatureLocation::ByClients
     }
 
-    fn fallback_root(&self, _: &str) -> Option<&'static str> {
+    fn fallback_top_level(&self, _: &str) -> Option<&'static str> {
         None
     }
 
-    fn read(&self, list: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-        apkindex::read(list, each)
+    fn read_packages(
+        &self,
+        package_index: &mut dyn BufRead,
+        each: &mut dyn FnMut(Package) -> io::Result<()>,
+    ) -> io::Result<()> {
+        apkindex::read_packages(package_index, each)
     }
 
     fn compare_versions(&self, a: &str, b: &str) -> Ordering {
@@ -49,12 +53,12 @@ impl Metadata for Alpine {
 
     /// Parses space-separated dependencies such as `a>=1 so:libc.musl-x86_64.so.1 !b`. Conflicts, marked `!`, are
     /// skipped.
-    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
+    fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
         let wanted = text.split_ascii_whitespace().filter(|word| !word.starts_with('!'));
         wanted.filter_map(joined_relation).map(Dependency::from).collect()
     }
 
-    fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
         text.split_ascii_whitespace().filter_map(joined_relation).collect()
     }
 
@@ -70,7 +74,7 @@ impl Metadata for Alpine {
         arch
     }
 
-    fn usual_roots(&self) -> &'static [&'static [&'static str]] {
+    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]] {
         &[&["APKINDEX.tar.gz"]]
     }
 
@@ -93,7 +97,7 @@ impl Metadata for Alpine {
         true
     }
 
-    fn release(&self, dirs: &[&str]) -> Option<String> {
+    fn release_name(&self, dirs: &[&str]) -> Option<String> {
         release_number(dirs)
     }
 

@@ -6,14 +6,14 @@ mod version;
 
 use super::classify::{Installer, PathMatch, is_word, strip_ending};
 use super::images::is_arch;
-use super::naming::{has_digit, without_last};
+use super::naming::{has_digit, strip_last_parts};
 use super::url_path::UrlPath;
-use super::{Class, Client, Distribution, FamilyRules, MagicNumber};
+use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
 
 #[derive(Debug)]
 pub(super) struct Alpine;
 
-const CLIENTS: [Client; 1] = [Client {
+const CLIENTS: [ClientTool; 1] = [ClientTool {
     name: "apk",
     title: "apk: Alpine",
     agents: &["libfetch", "apk-tools"],
@@ -65,14 +65,14 @@ impl Distribution for Alpine {
 
     /// Extracts the name and architecture from `ARCH/NAME-VERSION-rRELEASE.apk`.
     fn package_name<'f>(&self, dir: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
-        Some((without_last(file.strip_suffix(".apk")?, 2)?, dir))
+        Some((strip_last_parts(file.strip_suffix(".apk")?, 2)?, dir))
     }
 
-    fn patterns(&self) -> &'static [&'static str] {
+    fn url_patterns(&self) -> &'static [&'static str] {
         &[r"^[^?]*[^/?]\.apk(\?|$)", r"^[^?]*/(APKINDEX\.tar\.gz|[Pp]ackages\.adb)(\?|$)"]
     }
 
-    fn clients(&self) -> &'static [Client] {
+    fn clients(&self) -> &'static [ClientTool] {
         &CLIENTS
     }
 }

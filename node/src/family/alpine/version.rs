@@ -3,10 +3,10 @@
 use std::cmp::Ordering;
 
 use crate::family::relation::Comparison;
-use crate::family::version::{Number, take};
+use crate::family::version::{Number, take_while};
 
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
-    tokens(a.as_bytes()).cmp(tokens(b.as_bytes()))
+    tokenise(a.as_bytes()).cmp(tokenise(b.as_bytes()))
 }
 
 /// Returns whether `version` satisfies the bound. The `~` operator matches versions that start with the bound's
@@ -14,8 +14,10 @@ pub(super) fn compare(a: &str, b: &str) -> Ordering {
 pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_some_and(|version| match comparison {
         Comparison::BeginsWith => {
-            let mut version = tokens(version.as_bytes());
-            tokens(bound.as_bytes()).take_while(|token| *token != Token::End).all(|t| version.next() == Some(t))
+            let mut version = tokenise(version.as_bytes());
+            tokenise(bound.as_bytes())
+                .take_while(|token| *token != VersionToken::End)
+                .all(|t| version.next() == Some(t))
         }
         _ => comparison.accepts(compare(version, bound)),
     })
@@ -23,7 +25,7 @@ pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &s
 
 /// A component of a version. The variants are declared in sort order, oldest first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Token<'v> {
+enum VersionToken<'v> {
     PreRelease(usize),
     /// The text is not a valid version from here on, and the rest is ignored.
     Invalid,
@@ -49,7 +51,7 @@ const POST_RELEASES: [&[u8]; 5] = [b"cvs", b"svn", b"git", b"hg", b"p"];
 
 /// The kinds of component in the order in which they must appear in a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Stage {
+enum ParseStage {
     Start,
     Digits,
     Letter,
@@ -61,11 +63,11 @@ enum Stage {
 }
 
 /// Splits a version such as `1.2.3a_rc1_p2~0123abc-r4` into components, following `apk_version_compare` in apk 3.
-fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
-    let mut stage = Stage::Start;
+fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
+    let mut stage = ParseStage::Start;
     std::iter::from_fn(move || {
-        (stage < Stage::Done).then(|| {
-            let (token, next) = token(&mut text, stage).unwrap_or((Token::Invalid, Stage::Done));
+        (stage < ParseStage::Done).then(|| {
+            let (token, next) = next_token(&mut text, stage).unwrap_or((VersionToken::Invalid, ParseStage::Done));
             stage = next;
             token
         })
@@ -73,39 +75,41 @@ fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
 }
 
 /// Parses the next component and returns it with the new stage. Returns `None` if the text is not valid at this stage.
-fn token<'v>(text: &mut &'v [u8], stage: Stage) -> Option<(Token<'v>, Stage)> {
+fn next_token<'v>(text: &mut &'v [u8], stage: ParseStage) -> Option<(VersionToken<'v>, ParseStage)> {
     let first = text.first().copied();
     let mut rest = text.get(1..).unwrap_or_default();
-    let after_digits = stage == Stage::Digits;
+    let after_digits = stage == ParseStage::Digits;
     let found = match first {
-        Some(b'0'..=b'9') if stage == Stage::Start || stage == Stage::Suffix => {
-            let number = Number::of(take(text, u8::is_ascii_digit));
+        Some(b'0'..=b'9') if stage == ParseStage::Start || stage == ParseStage::Suffix => {
+            let number = Number::from_digits(take_while(text, u8::is_ascii_digit));
             return Some(match stage {
-                Stage::Start => (Token::First(number), Stage::Digits),
-                _ => (Token::SuffixNumber(number), Stage::SuffixNumber),
+                ParseStage::Start => (VersionToken::First(number), ParseStage::Digits),
+                _ => (VersionToken::SuffixNumber(number), ParseStage::SuffixNumber),
             });
         }
-        None if stage > Stage::Start => (Token::End, Stage::Done),
-        Some(b'.') if after_digits => match take(&mut rest, u8::is_ascii_digit) {
+        None if stage > ParseStage::Start => (VersionToken::End, ParseStage::Done),
+        Some(b'.') if after_digits => match take_while(&mut rest, u8::is_ascii_digit) {
             [] => return None,
-            digits @ [b'0', ..] => (Token::Digits(Digits::Fraction(digits)), Stage::Digits),
-            digits => (Token::Digits(Digits::Number(Number::of(digits))), Stage::Digits),
+            digits @ [b'0', ..] => (VersionToken::Digits(Digits::Fraction(digits)), ParseStage::Digits),
+            digits => (VersionToken::Digits(Digits::Number(Number::from_digits(digits))), ParseStage::Digits),
         },
-        Some(letter @ b'a'..=b'z') if after_digits => (Token::Letter(letter), Stage::Letter),
-        Some(b'_') if (Stage::Digits..=Stage::SuffixNumber).contains(&stage) => {
-            let suffix = take(&mut rest, u8::is_ascii_lowercase);
+        Some(letter @ b'a'..=b'z') if after_digits => (VersionToken::Letter(letter), ParseStage::Letter),
+        Some(b'_') if (ParseStage::Digits..=ParseStage::SuffixNumber).contains(&stage) => {
+            let suffix = take_while(&mut rest, u8::is_ascii_lowercase);
             let at = |known: &[&[u8]]| known.iter().position(|known| *known == suffix);
-            let token = at(&PRE_RELEASES).map(Token::PreRelease);
-            (token.or_else(|| at(&POST_RELEASES).map(Token::PostRelease))?, Stage::Suffix)
+            let token = at(&PRE_RELEASES).map(VersionToken::PreRelease);
+            (token.or_else(|| at(&POST_RELEASES).map(VersionToken::PostRelease))?, ParseStage::Suffix)
         }
-        Some(b'~') if (Stage::Digits..Stage::Commit).contains(&stage) => match take(&mut rest, u8::is_ascii_hexdigit) {
-            [] => return None,
-            commit => (Token::Commit(commit), Stage::Commit),
-        },
-        Some(b'-') if (Stage::Digits..Stage::Revision).contains(&stage) => {
+        Some(b'~') if (ParseStage::Digits..ParseStage::Commit).contains(&stage) => {
+            match take_while(&mut rest, u8::is_ascii_hexdigit) {
+                [] => return None,
+                commit => (VersionToken::Commit(commit), ParseStage::Commit),
+            }
+        }
+        Some(b'-') if (ParseStage::Digits..ParseStage::Revision).contains(&stage) => {
             rest = rest.strip_prefix(b"r")?;
-            let digits = take(&mut rest, u8::is_ascii_digit);
-            (Token::Revision((!digits.is_empty()).then(|| Number::of(digits))?), Stage::Revision)
+            let digits = take_while(&mut rest, u8::is_ascii_digit);
+            (VersionToken::Revision((!digits.is_empty()).then(|| Number::from_digits(digits))?), ParseStage::Revision)
         }
         _ => return None,
     };
@@ -117,11 +121,11 @@ fn token<'v>(text: &mut &'v [u8], stage: Stage) -> Option<(Token<'v>, Stage)> {
 mod tests {
     use super::*;
     use crate::family::relation::Comparison::*;
-    use crate::family::version::tests::ascending;
+    use crate::family::version::tests::assert_ascending;
 
     #[test]
     fn versions_sort_in_apk_order() {
-        ascending(
+        assert_ascending(
             compare,
             &[
                 &["", "nonsense", "."],

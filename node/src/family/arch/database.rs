@@ -1,20 +1,20 @@
-//! Parses pacman databases. `NAME.db` is a tar archive with one directory per package, each containing a `desc` file
-//! (repo-add(8)).
+//! Parses pacman databases. `NAME.db` is a tar archive with one directory per package, each containing a `desc`
+//! file (repo-add(8)).
 //!
 //! A field in `desc` starts with a `%NAME%` line, has one value per line, and ends with an empty line.
 
 use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, checked, checked_path, invalid_data};
+use crate::family::package::{Package, Relations, checked_path, checked_value, invalid_data};
 use crate::family::tar;
 
 /// Maximum size of one package's `desc` file, in bytes.
 const DESC_MAX: u64 = 1024 * 1024;
 
-pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
     let mut bytes = Vec::new();
-    tar::files(input, |path, content| {
+    tar::for_each_file(input, |path, content| {
         if !path.ends_with("/desc") {
             return Ok(());
         }
@@ -24,7 +24,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
             return Err(invalid_data(format!("{path:?} exceeds the size limit for a package description")));
         }
         // Decode lossily, because packager names can be in any encoding.
-        match package(&String::from_utf8_lossy(&bytes)).map_err(|e| invalid_data(format!("{path:?}: {e}")))? {
+        match parse_desc(&String::from_utf8_lossy(&bytes)).map_err(|e| invalid_data(format!("{path:?}: {e}")))? {
             Some(package) => each(package),
             None => Ok(()),
         }
@@ -32,12 +32,12 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
 }
 
 /// Parses a `desc` file. Returns `None` if it has no valid file name or size.
-fn package(desc: &str) -> io::Result<Option<Package>> {
+fn parse_desc(desc: &str) -> io::Result<Option<Package>> {
     let field = |name: &str| {
         let mut lines = desc.lines().map(str::trim_end);
         lines.find(|line| *line == name).map(|_| lines.take_while(|line| !line.is_empty()))
     };
-    let value = |name| checked(field(name).and_then(|mut values| values.next()).unwrap_or_default());
+    let value = |name| checked_value(field(name).and_then(|mut values| values.next()).unwrap_or_default());
     let values = |name| field(name).map(|values| values.collect::<Vec<_>>().join("\n")).unwrap_or_default();
     let path = value("%FILENAME%")?;
     if path.is_empty() {
@@ -64,16 +64,16 @@ mod tests {
 
     const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
-    fn listed(files: &[(&str, &str)]) -> io::Result<Vec<Package>> {
+    fn parse_packages(files: &[(&str, &str)]) -> io::Result<Vec<Package>> {
         let mut packages = Vec::new();
-        read(&archive(files)[..], &mut |package| {
+        read_packages(&archive(files)[..], &mut |package| {
             packages.push(package);
             Ok(())
         })?;
         Ok(packages)
     }
 
-    fn desc(more: &str) -> String {
+    fn desc_file(more: &str) -> String {
         format!(
             "%FILENAME%\na-1:1.0-1-x86_64.pkg.tar.zst\n\n%NAME%\na\n\n%BASE%\na\n\n%VERSION%\n1:1.0-1\n\n%CSIZE%\n7\n\n%ARCH%\nx86_64\n\n{more}"
         )
@@ -81,20 +81,20 @@ mod tests {
 
     #[test]
     fn database_entries_are_parsed_into_packages() {
-        let first = desc(&format!(
+        let first = desc_file(&format!(
             "%DESC%\nDoes %NAME% things\n\n%MD5SUM%\n{}\n\n%SHA256SUM%\n{SHA}\n\n%PGPSIG%\nabc\n\n%PACKAGER%\nX\n\n%DEPENDS%\nglibc>=2.38\nsh\n\n\
              %PROVIDES%\nliba.so=1-64\n\n%OPTDEPENDS%\nb: for c",
             "0".repeat(32)
         ));
-        let second = desc(&format!("%MD5SUM%\n{}", "0".repeat(32))).replace('\n', "\r\n");
+        let second = desc_file(&format!("%MD5SUM%\n{}", "0".repeat(32))).replace('\n', "\r\n");
         let files = [
             ("a-1:1.0-1/desc", &*first),
             ("a-1:1.0-1/files", "%FILES%\nusr/"),
             ("b-1/desc", &second),
-            ("c-1/desc", &desc("")),
+            ("c-1/desc", &desc_file("")),
             ("d-1/desc", "%NAME%\nd\n"),
         ];
-        let packages = listed(&files).unwrap();
+        let packages = parse_packages(&files).unwrap();
         assert_eq!(packages.len(), 3);
         let first = &packages[0];
         assert_eq!((&*first.name, &*first.version, &*first.arch, first.size), ("a", "1:1.0-1", "x86_64", 7));
@@ -104,23 +104,23 @@ mod tests {
         assert_eq!((&*relations.needs, &*relations.provides), ("glibc>=2.38\nsh", "liba.so=1-64"));
         assert_eq!(packages[1].digest.as_ref().unwrap().algorithm(), Algorithm::Md5);
         assert_eq!(packages[2].digest, None);
-        assert_eq!(listed(&[]).unwrap(), [], "a repository without packages");
+        assert_eq!(parse_packages(&[]).unwrap(), [], "a repository without packages");
     }
 
     #[test]
     fn malformed_index_is_rejected() {
-        let right = desc("");
+        let right = desc_file("");
         let odd = [("%CSIZE%\n7\n", ""), ("\n7\n", "\n-7\n"), ("a-1:1.0-1-x86_64", "../a")];
         for (part, instead) in odd {
             let files = [("a-1/desc", &*right.replace(part, instead)), ("b-1/desc", &*right)];
-            assert_eq!(listed(&files).unwrap().len(), 1, "{part:?}");
+            assert_eq!(parse_packages(&files).unwrap().len(), 1, "{part:?}");
         }
         for wrong in [
             right.replace("%NAME%\na", &format!("%NAME%\n{}", "a".repeat(5000))),
             format!("{right}{}", " ".repeat(1024 * 1024)),
         ] {
-            assert!(listed(&[("a-1/desc", &wrong)]).is_err(), "{wrong:.80}");
+            assert!(parse_packages(&[("a-1/desc", &wrong)]).is_err(), "{wrong:.80}");
         }
-        assert!(read(&b"<html></html>"[..], &mut |_| Ok(())).is_err());
+        assert!(read_packages(&b"<html></html>"[..], &mut |_| Ok(())).is_err());
     }
 }

@@ -6,15 +6,15 @@ use std::io::{self, BufRead};
 use super::{Arch, database, version};
 use crate::family::listing::{Listing, RepositoryDirs, release_number};
 use crate::family::relation::{Comparison, Dependency, Relation, joined_relation};
-use crate::family::{Metadata, Package, SignatureLocation};
+use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
-impl Metadata for Arch {
+impl MetadataFormat for Arch {
     fn format_tag(&self) -> u8 {
         b'a'
     }
 
-    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
         name.strip_suffix(".db").is_some_and(|name| !name.is_empty()).then(|| RepositoryDirs::all(dir))
     }
 
@@ -22,20 +22,24 @@ impl Metadata for Arch {
         false
     }
 
-    fn root_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+    fn top_level_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
         None
     }
 
-    fn signature(&self, _: &str) -> SignatureLocation {
+    fn signature_location(&self, _: &str) -> SignatureLocation {
         SignatureLocation::Detached(".sig")
     }
 
-    fn fallback_root(&self, _: &str) -> Option<&'static str> {
+    fn fallback_top_level(&self, _: &str) -> Option<&'static str> {
         None
     }
 
-    fn read(&self, list: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-        database::read(list, each)
+    fn read_packages(
+        &self,
+        package_index: &mut dyn BufRead,
+        each: &mut dyn FnMut(Package) -> io::Result<()>,
+    ) -> io::Result<()> {
+        database::read_packages(package_index, each)
     }
 
     fn compare_versions(&self, a: &str, b: &str) -> Ordering {
@@ -47,11 +51,11 @@ impl Metadata for Arch {
     }
 
     /// Parses one dependency per line, such as `a>=1`.
-    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
+    fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
         text.lines().filter_map(joined_relation).map(Dependency::from).collect()
     }
 
-    fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
         text.lines().filter_map(joined_relation).collect()
     }
 
@@ -67,7 +71,7 @@ impl Metadata for Arch {
         arch
     }
 
-    fn usual_roots(&self) -> &'static [&'static [&'static str]] {
+    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]] {
         &[&["core.db", "extra.db"]]
     }
 
@@ -90,7 +94,7 @@ impl Metadata for Arch {
         true
     }
 
-    fn release(&self, dirs: &[&str]) -> Option<String> {
+    fn release_name(&self, dirs: &[&str]) -> Option<String> {
         release_number(dirs)
     }
 

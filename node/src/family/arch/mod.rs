@@ -6,14 +6,14 @@ mod version;
 
 use super::classify::{Installer, PathMatch, strip_ending};
 use super::images::is_arch;
-use super::naming::{has_digit, without_last};
+use super::naming::{has_digit, strip_last_parts};
 use super::url_path::UrlPath;
-use super::{Class, Client, Distribution, FamilyRules, MagicNumber};
+use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
 
 #[derive(Debug)]
 pub(super) struct Arch;
 
-const CLIENTS: [Client; 1] = [Client {
+const CLIENTS: [ClientTool; 1] = [ClientTool {
     name: "pacman",
     title: "pacman: Arch",
     agents: &["pacman"],
@@ -77,17 +77,17 @@ impl Distribution for Arch {
     fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, compression) = file.split_once(".pkg.tar")?;
         let (rest, arch) = stem.rsplit_once('-').filter(|_| !compression.ends_with(".sig"))?;
-        Some((without_last(rest, 2)?, arch))
+        Some((strip_last_parts(rest, 2)?, arch))
     }
 
-    fn patterns(&self) -> &'static [&'static str] {
+    fn url_patterns(&self) -> &'static [&'static str] {
         &[
             r"^[^?]*[^/?]\.pkg\.tar(\.(gz|bz2|xz|zst|lrz|lzo|Z|lz4|lz))?(\.sig)?(\?|$)",
             r"^[^?]*[^/?]\.(db|files)(\.tar(\.(gz|bz2|xz|zst|lrz|lzo|Z|lz4|lz))?)?(\.sig)?(\?|$)",
         ]
     }
 
-    fn clients(&self) -> &'static [Client] {
+    fn clients(&self) -> &'static [ClientTool] {
         &CLIENTS
     }
 }

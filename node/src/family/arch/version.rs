@@ -3,62 +3,62 @@
 use std::cmp::Ordering;
 
 use crate::family::relation::Comparison;
-use crate::family::version::{Evr, Number, take};
+use crate::family::version::{Evr, Number, take_while};
 
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
-    Evr::of(a).compare(&Evr::of(b), compare_part)
+    Evr::parse(a).compare(&Evr::parse(b), compare_part)
 }
 
 pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_some_and(|version| {
-        comparison.accepts(Evr::of(version).compare_ignoring_missing_release(&Evr::of(bound), compare_part))
+        comparison.accepts(Evr::parse(version).compare_ignoring_missing_release(&Evr::parse(bound), compare_part))
     })
 }
 
 fn compare_part(a: &[u8], b: &[u8]) -> Ordering {
-    tokens(a).cmp(tokens(b))
+    tokenise(a).cmp(tokenise(b))
 }
 
 /// A component of a version. The variants are declared in sort order, oldest first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Token<'v> {
+enum VersionToken<'v> {
     /// Letters with no separator before them mark a pre-release: `1.0rc` is older than `1.0`.
     Letters(&'v [u8]),
     End,
     Part {
         /// The number of separator bytes before this component. More separators sort as newer.
         separators: usize,
-        run: Run<'v>,
+        run: Segment<'v>,
     },
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Run<'v> {
+enum Segment<'v> {
     Letters(&'v [u8]),
     Number(Number<'v>),
 }
 
 /// Splits a version into components, following `alpm_pkg_vercmp`. Unlike libalpm, this ignores trailing separators,
 /// because libalpm's comparison of `1..a`, `1.` and `1.1` is not transitive.
-fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
+fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
     let mut has_ended = false;
     std::iter::from_fn(move || {
-        let separators = take(&mut text, |b| !b.is_ascii_alphanumeric()).len();
+        let separators = take_while(&mut text, |b| !b.is_ascii_alphanumeric()).len();
         Some(match text {
             [] if has_ended => return None,
             [] => {
                 has_ended = true;
-                Token::End
+                VersionToken::End
             }
             [b'0'..=b'9', ..] => {
-                let run = Run::Number(Number::of(take(&mut text, u8::is_ascii_digit)));
-                Token::Part { separators, run }
+                let run = Segment::Number(Number::from_digits(take_while(&mut text, u8::is_ascii_digit)));
+                VersionToken::Part { separators, run }
             }
             _ => {
-                let letters = take(&mut text, u8::is_ascii_alphabetic);
+                let letters = take_while(&mut text, u8::is_ascii_alphabetic);
                 match separators {
-                    0 => Token::Letters(letters),
-                    _ => Token::Part { separators, run: Run::Letters(letters) },
+                    0 => VersionToken::Letters(letters),
+                    _ => VersionToken::Part { separators, run: Segment::Letters(letters) },
                 }
             }
         })
@@ -69,11 +69,11 @@ fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
 mod tests {
     use super::*;
     use crate::family::relation::Comparison::*;
-    use crate::family::version::tests::ascending;
+    use crate::family::version::tests::assert_ascending;
 
     #[test]
     fn versions_sort_in_pacman_order() {
-        ascending(
+        assert_ascending(
             compare,
             &[
                 &["1.0a"],

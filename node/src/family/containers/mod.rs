@@ -13,13 +13,13 @@ pub(super) struct Containers;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RegistryPath<'p> {
     pub repository: &'p str,
-    pub kind: Kind,
+    pub kind: ResourceKind,
     /// A digest, or a tag in the case of a manifest.
     pub reference: &'p str,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ResourceKind {
     Manifest,
     Blob,
     /// A listing endpoint: `tags/list` or `referrers/DIGEST`.
@@ -35,9 +35,9 @@ impl<'p> RegistryPath<'p> {
         let mut parts = path.strip_prefix("/v2/")?.rsplitn(3, '/');
         let (reference, kind, repository) = (parts.next()?, parts.next()?, parts.next()?);
         let kind = match kind {
-            "manifests" => Kind::Manifest,
-            "blobs" => Kind::Blob,
-            "tags" | "referrers" => Kind::List,
+            "manifests" => ResourceKind::Manifest,
+            "blobs" => ResourceKind::Blob,
+            "tags" | "referrers" => ResourceKind::List,
             _ => return None,
         };
         let is_named = |part: &str| is_word(part, "._-:");
@@ -46,7 +46,7 @@ impl<'p> RegistryPath<'p> {
 
     /// Returns whether content of `length` bytes is too long for this path.
     pub fn is_too_long(&self, length: u64) -> bool {
-        self.kind == Kind::Manifest && length > Self::MANIFEST_MAX
+        self.kind == ResourceKind::Manifest && length > Self::MANIFEST_MAX
     }
 
     /// Returns whether the repository name has no namespace, like `alpine` as opposed to `library/alpine`.
@@ -68,9 +68,9 @@ impl FamilyRules for Containers {
         let path = place.path();
         let content = RegistryPath::parse(&path)?;
         let class = match content.kind {
-            Kind::Manifest => Class::ImmutableMetadata,
-            Kind::Blob => Class::Package,
-            Kind::List => return None,
+            ResourceKind::Manifest => Class::ImmutableMetadata,
+            ResourceKind::Blob => Class::Package,
+            ResourceKind::List => return None,
         };
         Some((class, Some(content.digest()?)))
     }

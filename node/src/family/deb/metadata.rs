@@ -4,18 +4,18 @@ use std::cmp::Ordering;
 use std::io::{self, BufRead};
 
 use super::{Deb, packages, relation, release, version};
-use crate::family::listing::{Listing, RepositoryDirs, release_number, stem};
+use crate::family::listing::{Listing, RepositoryDirs, dir_stem, release_number};
 use crate::family::relation::{Comparison, Dependency, Relation};
-use crate::family::{Metadata, Package, SignatureLocation};
+use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
-impl Metadata for Deb {
+impl MetadataFormat for Deb {
     fn format_tag(&self) -> u8 {
         b'd'
     }
 
     /// Package paths are relative to the parent of `dists`, or in a flat repository to the directory of `Release`.
-    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
         let packages = dir.rfind("/dists/").map(|at| &dir[..at]);
         // `dists/SUITE/main/binary-amd64/Release` is not top-level metadata. It only describes the index next to it.
         let is_part =
@@ -29,21 +29,25 @@ impl Metadata for Deb {
         true
     }
 
-    fn root_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
-        Some(release::read)
+    fn top_level_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+        Some(release::parse_release)
     }
 
-    fn signature(&self, root: &str) -> SignatureLocation {
+    fn signature_location(&self, root: &str) -> SignatureLocation {
         if root == "InRelease" { SignatureLocation::Inline } else { SignatureLocation::Detached(".gpg") }
     }
 
     /// apt requests `InRelease` first and falls back to `Release`, for which `Release.gpg` may be missing too.
-    fn fallback_root(&self, name: &str) -> Option<&'static str> {
+    fn fallback_top_level(&self, name: &str) -> Option<&'static str> {
         matches!(name, "InRelease" | "Release.gpg").then_some("Release")
     }
 
-    fn read(&self, list: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-        packages::read(list, each)
+    fn read_packages(
+        &self,
+        package_index: &mut dyn BufRead,
+        each: &mut dyn FnMut(Package) -> io::Result<()>,
+    ) -> io::Result<()> {
+        packages::read_packages(package_index, each)
     }
 
     fn compare_versions(&self, a: &str, b: &str) -> Ordering {
@@ -54,12 +58,12 @@ impl Metadata for Deb {
         version.is_some_and(|version| comparison.accepts(version::compare(version, bound)))
     }
 
-    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
-        relation::needs(text)
+    fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
+        relation::parse_dependencies(text)
     }
 
-    fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
-        relation::provided(text)
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
+        relation::parse_provides(text)
     }
 
     fn is_arch_independent(&self, arch: &str) -> bool {
@@ -79,7 +83,7 @@ impl Metadata for Deb {
         }
     }
 
-    fn usual_roots(&self) -> &'static [&'static [&'static str]] {
+    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]] {
         &[&["InRelease", "Release"]]
     }
 
@@ -114,9 +118,9 @@ impl Metadata for Deb {
     }
 
     /// Returns the suite name up to the first hyphen, such as `bookworm` for `dists/bookworm-updates`.
-    fn release(&self, dirs: &[&str]) -> Option<String> {
+    fn release_name(&self, dirs: &[&str]) -> Option<String> {
         match dirs.iter().position(|dir| *dir == "dists") {
-            Some(at) => dirs.get(at + 1).map(|suite| stem(suite)),
+            Some(at) => dirs.get(at + 1).map(|suite| dir_stem(suite)),
             None => release_number(dirs),
         }
     }

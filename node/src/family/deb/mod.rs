@@ -10,7 +10,7 @@ use super::classify::{Installer, PathMatch, is_word, strip_ending};
 use super::images::is_arch;
 use super::naming::{begins_with_digit, has_digit};
 use super::url_path::UrlPath;
-use super::{Class, Client, Distribution, FamilyRules, MagicNumber};
+use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
 use crate::content::{Algorithm, Digest};
 
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(super) struct Deb;
 /// The file extensions of binary packages.
 const EXTENSIONS: [&str; 3] = [".deb", ".udeb", ".ddeb"];
 
-const CLIENTS: [Client; 1] = [Client {
+const CLIENTS: [ClientTool; 1] = [ClientTool {
     name: "apt",
     title: "apt: Debian, Ubuntu",
     agents: &["Debian APT-", "apt"],
@@ -32,7 +32,7 @@ const CLIENTS: [Client; 1] = [Client {
 impl FamilyRules for Deb {
     fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         if place.grandparent == "by-hash" {
-            return by_hash(&place.parent, &place.name).map(|digest| (Class::ImmutableMetadata, Some(digest)));
+            return by_hash_digest(&place.parent, &place.name).map(|digest| (Class::ImmutableMetadata, Some(digest)));
         }
         let package = EXTENSIONS.iter().any(|ending| strip_ending(&place.name, ending).is_some());
         if package || is_source(place) {
@@ -46,7 +46,7 @@ impl FamilyRules for Deb {
     }
 
     fn has_version(&self, file: &str) -> Option<bool> {
-        let parts: Vec<&str> = stem(file)?.split('_').collect();
+        let parts: Vec<&str> = package_stem(file)?.split('_').collect();
         Some(parts.get(1).is_some_and(|part| begins_with_digit(part) || parts.len() > 2 && has_digit(part)))
     }
 
@@ -93,11 +93,11 @@ impl Distribution for Deb {
 
     /// Extracts the name and architecture from `NAME_VERSION_ARCH.deb`.
     fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
-        let (name, rest) = stem(file)?.split_once('_')?;
+        let (name, rest) = package_stem(file)?.split_once('_')?;
         Some((name, rest.split_once('_')?.1))
     }
 
-    fn patterns(&self) -> &'static [&'static str] {
+    fn url_patterns(&self) -> &'static [&'static str] {
         &[
             r"^[^?]*[^/?]\.(u?deb|ddeb)(\?|$)",
             r"^[^?]*/[^/?_]+_[0-9][^/?]*\.(dsc|diff\.gz)(\.asc)?(\?|$)",
@@ -114,17 +114,17 @@ impl Distribution for Deb {
         ]
     }
 
-    fn clients(&self) -> &'static [Client] {
+    fn clients(&self) -> &'static [ClientTool] {
         &CLIENTS
     }
 }
 
 /// Strips the package extension from a file name. Returns `None` if the file is not a binary package.
-fn stem(file: &str) -> Option<&str> {
+fn package_stem(file: &str) -> Option<&str> {
     EXTENSIONS.iter().find_map(|ending| file.strip_suffix(ending))
 }
 
-fn by_hash(algorithm: &str, name: &str) -> Option<Digest> {
+fn by_hash_digest(algorithm: &str, name: &str) -> Option<Digest> {
     let algorithm = match algorithm {
         "MD5Sum" => Algorithm::Md5,
         "SHA1" => Algorithm::Sha1,
@@ -174,10 +174,10 @@ fn is_index(place: &UrlPath<'_>) -> bool {
         return true;
     }
     if let Some(index) = place.parent.strip_suffix(".diff") {
-        return is_patch(name) && (is_list(index) || is_contents(index) || is_translation(index));
+        return is_patch(name) && (is_package_index(index) || is_contents(index) || is_translation(index));
     }
-    let stem = uncompressed(name);
-    is_list(stem)
+    let stem = strip_compression_suffix(name);
+    is_package_index(stem)
         || match place.parent.as_ref() {
             "i18n" => name == "Index" || is_translation(stem),
             "dep11" => is_appstream(stem),
@@ -188,11 +188,11 @@ fn is_index(place: &UrlPath<'_>) -> bool {
 
 const COMPRESSIONS: [&str; 6] = ["gz", "xz", "bz2", "zst", "lzma", "lz4"];
 
-fn uncompressed(name: &str) -> &str {
+fn strip_compression_suffix(name: &str) -> &str {
     COMPRESSIONS.iter().find_map(|kind| strip_ending(name, kind)?.strip_suffix('.')).unwrap_or(name)
 }
 
-fn is_list(stem: &str) -> bool {
+fn is_package_index(stem: &str) -> bool {
     matches!(stem, "Packages" | "Sources")
 }
 
@@ -207,7 +207,7 @@ fn is_translation(stem: &str) -> bool {
 /// Recognises AppStream files such as `Components-amd64.yml`, `icons-64x64@2.tar` and `CID-Index-amd64.json`.
 fn is_appstream(stem: &str) -> bool {
     let named = |first: &str, last: &str| {
-        stem.strip_prefix(first).and_then(|rest| strip_ending(rest, last)).is_some_and(|what| is_word(what, "-@"))
+        stem.strip_prefix(first).and_then(|rest| strip_ending(rest, last)).is_some_and(|message| is_word(message, "-@"))
     };
     named("Components-", ".yml") || named("icons-", ".tar") || named("CID-Index-", ".json")
 }

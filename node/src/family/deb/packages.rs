@@ -3,13 +3,13 @@
 use std::io::{self, BufRead, Read};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, VALUE_MAX, checked, checked_path, invalid_data};
+use crate::family::package::{Package, Relations, VALUE_MAX, checked_path, checked_value, invalid_data};
 
 /// Maximum size of a field, including its continuation lines, in bytes.
 const FIELD_MAX: usize = 4 * 1024 * 1024;
 
 /// The fields that can hold a binary package's digest, in order of preference.
-const DIGESTS: [(&str, Algorithm); 4] = [
+const PACKAGE_DIGEST_FIELDS: [(&str, Algorithm); 4] = [
     ("sha256", Algorithm::Sha256),
     ("sha512", Algorithm::Sha512),
     ("sha1", Algorithm::Sha1),
@@ -17,7 +17,7 @@ const DIGESTS: [(&str, Algorithm); 4] = [
 ];
 
 /// The fields that can list a source package's files, in order of preference.
-const FILES: [(&str, Algorithm); 4] = [
+const SOURCE_FILE_FIELDS: [(&str, Algorithm); 4] = [
     ("checksums-sha256", Algorithm::Sha256),
     ("checksums-sha512", Algorithm::Sha512),
     ("checksums-sha1", Algorithm::Sha1),
@@ -25,7 +25,7 @@ const FILES: [(&str, Algorithm); 4] = [
 ];
 
 /// The fields that the parser keeps. All other fields are skipped.
-const WANTED: [&str; 18] = [
+const RELEVANT_FIELDS: [&str; 18] = [
     "package",
     "version",
     "architecture",
@@ -46,28 +46,33 @@ const WANTED: [&str; 18] = [
     "files",
 ];
 
-pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    paragraphs(input, &WANTED, |fields| match (fields.get("filename"), fields.get("directory")) {
-        (Some(path), _) => package(fields, path, each),
-        (None, Some(dir)) => source(fields, dir, each),
+pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+    for_each_paragraph(input, &RELEVANT_FIELDS, |fields| match (fields.get("filename"), fields.get("directory")) {
+        (Some(path), _) => read_binary_package(fields, path, each),
+        (None, Some(dir)) => read_source_package(fields, dir, each),
         (None, None) => Ok(()),
     })
 }
 
-fn package(fields: &Fields<'_>, path: &str, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    let digest = DIGESTS.iter().find_map(|(name, algorithm)| Digest::from_hex(*algorithm, fields.get(name)?));
+fn read_binary_package(
+    fields: &Fields<'_>,
+    path: &str,
+    each: &mut dyn FnMut(Package) -> io::Result<()>,
+) -> io::Result<()> {
+    let digest =
+        PACKAGE_DIGEST_FIELDS.iter().find_map(|(name, algorithm)| Digest::from_hex(*algorithm, fields.get(name)?));
     // Skip a package without a digest, because its download could not be verified.
     let Some(digest) = digest else { return Ok(()) };
     // Skip a package with an invalid path instead of rejecting the whole index.
-    let Ok(path) = checked_path(checked(path)?) else { return Ok(()) };
+    let Ok(path) = checked_path(checked_value(path)?) else { return Ok(()) };
     let Some(size) = fields.get("size").and_then(|size| size.parse().ok()) else { return Ok(()) };
     let value = |name| fields.get(name).unwrap_or_default();
     let needs = ["pre-depends", "depends"].map(value);
     each(Package {
         path,
-        name: checked(value("package"))?.to_owned(),
-        version: checked(value("version"))?.to_owned(),
-        arch: checked(value("architecture"))?.to_owned(),
+        name: checked_value(value("package"))?.to_owned(),
+        version: checked_value(value("version"))?.to_owned(),
+        arch: checked_value(value("architecture"))?.to_owned(),
         size,
         digest: Some(digest),
         relations: Relations {
@@ -78,8 +83,12 @@ fn package(fields: &Fields<'_>, path: &str, each: &mut dyn FnMut(Package) -> io:
     })
 }
 
-fn source(fields: &Fields<'_>, dir: &str, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    let listed = FILES.iter().find_map(|(name, algorithm)| Some((fields.get(name)?, algorithm)));
+fn read_source_package(
+    fields: &Fields<'_>,
+    dir: &str,
+    each: &mut dyn FnMut(Package) -> io::Result<()>,
+) -> io::Result<()> {
+    let listed = SOURCE_FILE_FIELDS.iter().find_map(|(name, algorithm)| Some((fields.get(name)?, algorithm)));
     let Some((files, algorithm)) = listed else { return Ok(()) };
     for line in files.lines().filter(|line| !line.trim().is_empty()) {
         let mut words = line.split_ascii_whitespace();
@@ -90,11 +99,11 @@ fn source(fields: &Fields<'_>, dir: &str, each: &mut dyn FnMut(Package) -> io::R
         let (Some((digest, size)), Some(name)) = (checksum, words.next()) else {
             return Err(invalid_data(format!("the line {line:?} is not a valid file entry")));
         };
-        let Ok(path) = checked_path(checked(&format!("{dir}/{name}"))?) else { continue };
+        let Ok(path) = checked_path(checked_value(&format!("{dir}/{name}"))?) else { continue };
         each(Package {
             path,
-            name: checked(fields.get("package").unwrap_or_default())?.to_owned(),
-            version: checked(fields.get("version").unwrap_or_default())?.to_owned(),
+            name: checked_value(fields.get("package").unwrap_or_default())?.to_owned(),
+            version: checked_value(fields.get("version").unwrap_or_default())?.to_owned(),
             arch: "source".to_owned(),
             size,
             digest: Some(digest),
@@ -122,7 +131,7 @@ impl Fields<'_> {
 /// # Errors
 /// Fails if a line is neither a field nor a continuation, if a kept value is not UTF-8, or if a field exceeds
 /// `FIELD_MAX`.
-pub(super) fn paragraphs(
+pub(super) fn for_each_paragraph(
     mut input: impl BufRead,
     wanted: &[&'static str],
     mut each: impl FnMut(&Fields<'_>) -> io::Result<()>,
@@ -186,9 +195,9 @@ pub(super) fn paragraphs(
 mod tests {
     use super::*;
 
-    fn listed(text: &str) -> io::Result<Vec<Package>> {
+    fn parse_packages(text: &str) -> io::Result<Vec<Package>> {
         let mut packages = Vec::new();
-        read(text.as_bytes(), &mut |package| {
+        read_packages(text.as_bytes(), &mut |package| {
             packages.push(package);
             Ok(())
         })?;
@@ -207,7 +216,7 @@ mod tests {
             "0".repeat(32),
             "a".repeat(40)
         );
-        let packages = listed(&text).unwrap();
+        let packages = parse_packages(&text).unwrap();
         assert_eq!(packages.len(), 2);
         let first = &packages[0];
         assert_eq!((&*first.name, &*first.version, &*first.arch), ("g++", "4:12.2.0-3", "amd64"));
@@ -228,7 +237,7 @@ mod tests {
              Checksums-Sha256:\n {SHA} 10 hello_2.10-3.dsc\n {SHA} 725 hello_2.10.orig.tar.gz\n",
             md5 = "0".repeat(32)
         );
-        let files = listed(&text).unwrap();
+        let files = parse_packages(&text).unwrap();
         let paths: Vec<_> = files.iter().map(|file| (&*file.path, file.size)).collect();
         assert_eq!(
             paths,
@@ -242,7 +251,7 @@ mod tests {
         let without = format!("Filename: x.deb\nSHA256: {SHA}\n\nFilename: y.deb\nSize: -1\nSHA256: {SHA}\n\n");
         let paths = ["../../etc/passwd", "./a.deb", "pool//b.deb", "c/./d.deb", "a/../../e.deb", "./"];
         let text: String = paths.iter().map(|path| format!("Filename: {path}\nSize: 1\nSHA256: {SHA}\n\n")).collect();
-        let packages = listed(&(without + &text)).unwrap();
+        let packages = parse_packages(&(without + &text)).unwrap();
         let paths: Vec<_> = packages.iter().map(|package| &*package.path).collect();
         assert_eq!(paths, ["a.deb", "pool/b.deb", "c/d.deb"]);
     }
@@ -255,9 +264,9 @@ mod tests {
             ": no name\n".to_owned(),
             format!("Package: {}\nFilename: {}\nSize: 1\nSHA256: {SHA}\n", "a", "b".repeat(5000)),
         ] {
-            assert!(listed(&text).is_err(), "{text:.60}");
+            assert!(parse_packages(&text).is_err(), "{text:.60}");
         }
-        assert!(listed("Directory: a\nChecksums-Sha256:\n x y z\n").is_err());
-        assert_eq!(listed("").unwrap(), []);
+        assert!(parse_packages("Directory: a\nChecksums-Sha256:\n x y z\n").is_err());
+        assert_eq!(parse_packages("").unwrap(), []);
     }
 }

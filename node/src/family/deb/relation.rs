@@ -2,18 +2,18 @@
 
 use crate::family::relation::{Comparison, Dependency, Relation};
 
-pub(super) fn needs(text: &str) -> Vec<Dependency<'_>> {
-    let need = |text| -> Vec<Relation<'_>> { str::split(text, '|').filter_map(relation).collect() };
+pub(super) fn parse_dependencies(text: &str) -> Vec<Dependency<'_>> {
+    let need = |text| -> Vec<Relation<'_>> { str::split(text, '|').filter_map(parse_relation).collect() };
     let needs = text.split(',').map(|text| Dependency { any_of: need(text), is_optional: false });
     needs.filter(|need| !need.any_of.is_empty()).collect()
 }
 
-pub(super) fn provided(text: &str) -> Vec<Relation<'_>> {
-    text.split(',').filter_map(relation).collect()
+pub(super) fn parse_provides(text: &str) -> Vec<Relation<'_>> {
+    text.split(',').filter_map(parse_relation).collect()
 }
 
 /// Parses `NAME`, `NAME:any` or `NAME (OP VERSION)`.
-fn relation(text: &str) -> Option<Relation<'_>> {
+fn parse_relation(text: &str) -> Option<Relation<'_>> {
     let (name, bound) = match text.split_once('(') {
         Some((name, bound)) => (name, bound.split(')').next()),
         None => (text, None),

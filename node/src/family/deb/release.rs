@@ -2,13 +2,13 @@
 
 use std::io;
 
-use super::packages::paragraphs;
+use super::packages::for_each_paragraph;
 use crate::content::{Algorithm, Digest};
 use crate::family::listing::{Listing, signed_text};
-use crate::family::package::{ExpectedChecksum, invalid_data, normalise};
+use crate::family::package::{ExpectedChecksum, invalid_data, normalise_path};
 
-pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
-    const DIGESTS: [(&str, Algorithm); 4] = [
+pub(super) fn parse_release(bytes: &[u8]) -> io::Result<Listing> {
+    const DIGEST_FIELDS: [(&str, Algorithm); 4] = [
         ("sha256", Algorithm::Sha256),
         ("sha512", Algorithm::Sha512),
         ("sha1", Algorithm::Sha1),
@@ -16,46 +16,50 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
     ];
     let mut listing = Listing::default();
     let mut seen = 0;
-    paragraphs(signed_text(bytes)?, &["date", "acquire-by-hash", "sha256", "sha512", "sha1", "md5sum"], |fields| {
-        seen += 1;
-        listing.published = listing.published.or_else(|| date(fields.get("date")?));
-        listing.by_hash |= fields.get("acquire-by-hash").is_some_and(|value| value.eq_ignore_ascii_case("yes"));
-        let Some((files, by)) = DIGESTS.iter().find_map(|(name, by)| Some((fields.get(name)?, *by))) else {
-            return Ok(());
-        };
-        for line in files.lines().filter(|line| !line.trim().is_empty()) {
-            let mut words = line.split_ascii_whitespace();
-            let checksum = words.next().zip(words.next()).and_then(|(digest, size)| {
-                Some(ExpectedChecksum { digest: Digest::from_hex(by, digest)?, size: Some(size.parse().ok()?) })
-            });
-            let (Some(checksum), Some(path)) = (checksum, words.next()) else {
-                return Err(invalid_data(format!("the line {line:?} is not a valid file entry")));
+    for_each_paragraph(
+        signed_text(bytes)?,
+        &["date", "acquire-by-hash", "sha256", "sha512", "sha1", "md5sum"],
+        |fields| {
+            seen += 1;
+            listing.published = listing.published.or_else(|| parse_date(fields.get("date")?));
+            listing.by_hash |= fields.get("acquire-by-hash").is_some_and(|value| value.eq_ignore_ascii_case("yes"));
+            let Some((files, by)) = DIGEST_FIELDS.iter().find_map(|(name, by)| Some((fields.get(name)?, *by))) else {
+                return Ok(());
             };
-            // Skip the installer's `SHA256SUMS`, which is top-level metadata itself: clients request it without reading
-            // `Release`. Also skip an entry for `Release` itself. `apt-ftparchive release . > Release` creates one,
-            // with the digest of the half-written file.
-            let path = normalise(path);
-            if path.ends_with("SUMS") || matches!(&*path, "Release" | "InRelease" | "Release.gpg") {
-                continue;
+            for line in files.lines().filter(|line| !line.trim().is_empty()) {
+                let mut words = line.split_ascii_whitespace();
+                let checksum = words.next().zip(words.next()).and_then(|(digest, size)| {
+                    Some(ExpectedChecksum { digest: Digest::from_hex(by, digest)?, size: Some(size.parse().ok()?) })
+                });
+                let (Some(checksum), Some(path)) = (checksum, words.next()) else {
+                    return Err(invalid_data(format!("the line {line:?} is not a valid file entry")));
+                };
+                // Skip the installer's `SHA256SUMS`, which is top-level metadata itself: clients request it without reading
+                // `Release`. Also skip an entry for `Release` itself. `apt-ftparchive release . > Release` creates one,
+                // with the digest of the half-written file.
+                let path = normalise_path(path);
+                if path.ends_with("SUMS") || matches!(&*path, "Release" | "InRelease" | "Release.gpg") {
+                    continue;
+                }
+                let is_list = is_package_index(&path);
+                listing.add(path, checksum, is_list)?;
             }
-            let is_list = is_list(&path);
-            listing.add(path, checksum, is_list)?;
-        }
-        // Clients can request a package index by any of its digests, so record the other algorithms too.
-        for (name, by) in DIGESTS.iter().filter(|(_, other)| *other != by) {
-            for line in fields.get(name).unwrap_or_default().lines() {
-                let words: Vec<&str> = line.split_ascii_whitespace().collect();
-                if let [digest, _, path] = words[..]
-                    && is_list(path)
-                    && let Some(digest) = Digest::from_hex(*by, digest)
-                    && let Some(checksum) = listing.files.get(&normalise(path))
-                {
-                    listing.same.insert(digest, checksum.digest.clone());
+            // Clients can request a package index by any of its digests, so record the other algorithms too.
+            for (name, by) in DIGEST_FIELDS.iter().filter(|(_, other)| *other != by) {
+                for line in fields.get(name).unwrap_or_default().lines() {
+                    let words: Vec<&str> = line.split_ascii_whitespace().collect();
+                    if let [digest, _, path] = words[..]
+                        && is_package_index(path)
+                        && let Some(digest) = Digest::from_hex(*by, digest)
+                        && let Some(checksum) = listing.files.get(&normalise_path(path))
+                    {
+                        listing.same.insert(digest, checksum.digest.clone());
+                    }
                 }
             }
-        }
-        Ok(())
-    })?;
+            Ok(())
+        },
+    )?;
     match (seen, listing.files.is_empty()) {
         (1, false) => Ok(listing),
         _ => Err(invalid_data("not a valid Release file")),
@@ -63,7 +67,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
 }
 
 /// Returns whether `path`, relative to the directory of `Release`, is a package index.
-fn is_list(path: &str) -> bool {
+fn is_package_index(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or_default();
     let stem = [".gz", ".xz", ".zst", ".bz2"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
     matches!(stem, "Packages" | "Sources")
@@ -71,7 +75,7 @@ fn is_list(path: &str) -> bool {
 
 /// Parses a date such as `Sat, 09 Nov 2024 10:11:12 UTC` into seconds since the Unix epoch. Some repositories pad
 /// numbers with spaces or use a numeric time zone.
-fn date(text: &str) -> Option<u64> {
+fn parse_date(text: &str) -> Option<u64> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     let [name, day, month, year, time, "UTC" | "GMT" | "Z" | "+0000" | "-0000"] = words[..] else { return None };
     let at = httpdate::parse_http_date(&format!("{name} {day:0>2} {month} {year} {time:0>8} GMT")).ok()?;
@@ -85,7 +89,7 @@ mod tests {
     #[test]
     fn release_with_only_sha512_provides_index_digests() {
         let text = format!("Suite: s\nSHA512:\n {} 5 main/binary-amd64/Packages.bz2\n", "b".repeat(128));
-        let listing = read(text.as_bytes()).unwrap();
+        let listing = parse_release(text.as_bytes()).unwrap();
         let algorithms: Vec<_> = listing.digests().map(Digest::algorithm).collect();
         assert_eq!(algorithms, [Algorithm::Sha512]);
     }
@@ -98,10 +102,10 @@ mod tests {
             "Sat, 09 Nov 2024 09:11:12 +0000",
             "Sat,  9 Nov 2024  9:11:12 UTC",
         ] {
-            assert_eq!(date(text), Some(1_731_143_472), "{text}");
+            assert_eq!(parse_date(text), Some(1_731_143_472), "{text}");
         }
         for text in ["", "Sat, 09 Nov 2024 09:11:12", "Sat, 09 Nov 2024 09:11:12 +0100", "yesterday UTC"] {
-            assert_eq!(date(text), None, "{text}");
+            assert_eq!(parse_date(text), None, "{text}");
         }
     }
 }

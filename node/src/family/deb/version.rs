@@ -2,12 +2,12 @@
 
 use std::cmp::Ordering;
 
-use crate::family::version::{Evr, Number, take};
+use crate::family::version::{Evr, Number, take_while};
 
 /// Compares two versions. A missing revision is treated as `0`.
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
     let [a, b] = [a, b].map(|text| {
-        let mut evr = Evr::of(text);
+        let mut evr = Evr::parse(text);
         evr.release = evr.release.or(Some(b""));
         evr
     });
@@ -17,7 +17,7 @@ pub(super) fn compare(a: &str, b: &str) -> Ordering {
 /// Compares alternating runs of non-digits and digits. Among non-digits, a tilde sorts before the end of the run, and
 /// letters sort before all other characters.
 fn compare_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
-    fn words(text: &[u8]) -> impl Iterator<Item = (u8, u8)> {
+    fn split_segments(text: &[u8]) -> impl Iterator<Item = (u8, u8)> {
         let rank = |b: &u8| match b {
             b'~' => (0, 0),
             b if b.is_ascii_alphabetic() => (2, *b),
@@ -27,9 +27,10 @@ fn compare_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
     }
     while !(a.is_empty() && b.is_empty()) {
         let is_word = |b: &u8| !b.is_ascii_digit();
-        let order = words(take(&mut a, is_word)).cmp(words(take(&mut b, is_word)));
+        let order = split_segments(take_while(&mut a, is_word)).cmp(split_segments(take_while(&mut b, is_word)));
         let order = order.then_with(|| {
-            Number::of(take(&mut a, u8::is_ascii_digit)).cmp(&Number::of(take(&mut b, u8::is_ascii_digit)))
+            Number::from_digits(take_while(&mut a, u8::is_ascii_digit))
+                .cmp(&Number::from_digits(take_while(&mut b, u8::is_ascii_digit)))
         });
         if order.is_ne() {
             return order;
@@ -41,11 +42,11 @@ fn compare_part(mut a: &[u8], mut b: &[u8]) -> Ordering {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::family::version::tests::ascending;
+    use crate::family::version::tests::assert_ascending;
 
     #[test]
     fn versions_sort_in_dpkg_order() {
-        ascending(
+        assert_ascending(
             compare,
             &[
                 &["0~~"],
@@ -76,6 +77,6 @@ mod tests {
             ],
         );
         // Letters sort before `+` and `.`, unlike in ASCII order.
-        ascending(compare, &[&["1.2~"], &["1.2"], &["1.2Z+"], &["1.2a"], &["1.2+"], &["1.2."]]);
+        assert_ascending(compare, &[&["1.2~"], &["1.2"], &["1.2Z+"], &["1.2a"], &["1.2+"], &["1.2."]]);
     }
 }

@@ -9,25 +9,25 @@ use std::collections::BTreeMap;
 use std::io;
 
 use crate::content::{Digest, Url};
-use crate::family::package::{algorithm, checked_path, invalid_data};
+use crate::family::package::{checked_path, invalid_data, parse_algorithm};
 use crate::family::{ExpectedChecksum, classify};
 
 /// Expected checksums, keyed by path relative to the directory of the checksum file.
-type Files = BTreeMap<String, ExpectedChecksum>;
+type FileDigests = BTreeMap<String, ExpectedChecksum>;
 
 /// Parses the `[checksums]` section of `.treeinfo`, which is an INI file.
-pub(crate) fn treeinfo(text: &str) -> io::Result<Files> {
-    let (mut files, mut section) = (Files::new(), None);
-    for line in lines(text) {
+pub(crate) fn parse_treeinfo(text: &str) -> io::Result<FileDigests> {
+    let (mut files, mut section) = (FileDigests::new(), None);
+    for line in content_lines(text) {
         if let Some(head) = line.strip_prefix('[') {
             section = Some(head.strip_suffix(']').ok_or_else(|| invalid_line(line))?);
         } else if section == Some("checksums") {
             let value = line.split_once('=').and_then(|(path, value)| {
                 let (by, hex) = value.trim().split_once(':')?;
-                Some((path.trim(), Digest::from_hex(algorithm(by)?, hex)?))
+                Some((path.trim(), Digest::from_hex(parse_algorithm(by)?, hex)?))
             });
             let (path, digest) = value.ok_or_else(|| invalid_line(line))?;
-            add(&mut files, path, digest)?;
+            add_digest(&mut files, path, digest)?;
         } else if section.is_none() {
             return Err(invalid_line(line));
         }
@@ -36,17 +36,17 @@ pub(crate) fn treeinfo(text: &str) -> io::Result<Files> {
 }
 
 /// Parses `SHA256SUMS` or a similar file in GNU or BSD format.
-pub(crate) fn sums(text: &str) -> io::Result<Files> {
-    let mut files = Files::new();
-    for line in lines(text) {
+pub(crate) fn parse_checksum_file(text: &str) -> io::Result<FileDigests> {
+    let mut files = FileDigests::new();
+    for line in content_lines(text) {
         let (digest, path) = parse_gnu_line(line).or_else(|| parse_bsd_line(line)).ok_or_else(|| invalid_line(line))?;
-        add(&mut files, path, digest)?;
+        add_digest(&mut files, path, digest)?;
     }
     Ok(files)
 }
 
 /// Returns the lines of `text`, except comments and empty lines.
-fn lines(text: &str) -> impl Iterator<Item = &str> {
+fn content_lines(text: &str) -> impl Iterator<Item = &str> {
     text.split('\n').filter(|line| !line.is_empty() && !line.starts_with(['#', ';']))
 }
 
@@ -60,10 +60,10 @@ fn parse_gnu_line(line: &str) -> Option<(Digest, &str)> {
 fn parse_bsd_line(line: &str) -> Option<(Digest, &str)> {
     let (by, rest) = line.split_once(" (")?;
     let (name, hex) = rest.rsplit_once(") = ")?;
-    Some((Digest::from_hex(algorithm(&by.to_ascii_lowercase())?, hex)?, name))
+    Some((Digest::from_hex(parse_algorithm(&by.to_ascii_lowercase())?, hex)?, name))
 }
 
-fn add(files: &mut Files, path: &str, digest: Digest) -> io::Result<()> {
+fn add_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::Result<()> {
     let path = checked_path(path)?;
     let named = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify(&url));
     let is_anothers = named.is_ok_and(|named| named.class.is_repository_content() && !named.is_installer);
@@ -86,7 +86,7 @@ mod tests {
     const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9f73";
 
     /// Returns each listed path with its digest algorithm, or `None` if parsing failed.
-    fn promised(files: io::Result<Files>) -> Option<Vec<(String, &'static str)>> {
+    fn listed_digests(files: io::Result<FileDigests>) -> Option<Vec<(String, &'static str)>> {
         let names = files.ok()?.into_iter().map(|(path, checksum)| (path, checksum.digest.algorithm().name()));
         Some(names.collect())
     }
@@ -110,7 +110,7 @@ mod tests {
             (String::new(), vec![]),
         ] {
             let expected = expected.into_iter().map(|(path, by)| (path.to_owned(), by)).collect();
-            assert_eq!(promised(sums(&text)), Some(expected), "{text}");
+            assert_eq!(listed_digests(parse_checksum_file(&text)), Some(expected), "{text}");
         }
     }
 
@@ -121,8 +121,12 @@ mod tests {
              [general]\n; WARNING.0 = old\narch = x86_64\n\n[images-xen]\nkernel = images/pxeboot/vmlinuz\n"
         );
         let expected = ["images/boot.iso", "images/pxeboot/vmlinuz"].map(|path| (path.to_owned(), "sha256"));
-        assert_eq!(promised(treeinfo(&text)), Some(expected.to_vec()));
-        assert_eq!(promised(treeinfo("[general]\narch = x86_64\n")), Some(vec![]), "old ones have no checksums");
+        assert_eq!(listed_digests(parse_treeinfo(&text)), Some(expected.to_vec()));
+        assert_eq!(
+            listed_digests(parse_treeinfo("[general]\narch = x86_64\n")),
+            Some(vec![]),
+            "old ones have no checksums"
+        );
     }
 
     #[test]
@@ -137,13 +141,17 @@ mod tests {
             ]
         };
         for text in broken(&gnu) {
-            assert_eq!(promised(sums(&text)), None, "{text:?}");
+            assert_eq!(listed_digests(parse_checksum_file(&text)), None, "{text:?}");
         }
         for text in broken(&ini) {
-            assert_eq!(promised(treeinfo(&text)), None, "{text:?}");
+            assert_eq!(listed_digests(parse_treeinfo(&text)), None, "{text:?}");
         }
         for text in ["<html>\n", "404 not found", SHA, "\0\0"] {
-            assert_eq!((promised(sums(text)), promised(treeinfo(text))), (None, None), "{text:?}");
+            assert_eq!(
+                (listed_digests(parse_checksum_file(text)), listed_digests(parse_treeinfo(text))),
+                (None, None),
+                "{text:?}"
+            );
         }
     }
 }

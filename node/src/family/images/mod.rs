@@ -59,7 +59,7 @@ pub(super) fn is_signature(place: &UrlPath<'_>) -> bool {
     is_image(signed) || is_checksum_file(&place.sibling(signed))
 }
 
-pub(super) fn installer(place: &UrlPath<'_>) -> Option<Installer> {
+pub(super) fn classify_installer_file(place: &UrlPath<'_>) -> Option<Installer> {
     is_image(&place.name).then_some(Installer { list: Some(("SHA256SUMS", 0)) })
 }
 

@@ -93,7 +93,7 @@ const INSTALLERS: &[(&str, Option<Family>, Option<&str>)] = &[
 ];
 
 /// Paths of checksum files. `METADATA` has the related files that are metadata but not checksum files.
-const LISTS: &[&str] = &[
+const CHECKSUM_FILES: &[&str] = &[
     "/debian/dists/bookworm/main/installer-amd64/current/images/SHA256SUMS",
     "/24.04/SHA256SUMS",
     "/cloud/bookworm/latest/SHA512SUMS",
@@ -120,7 +120,7 @@ const METADATA: &[&str] = &[
 ];
 
 /// Paths that resemble installer files but must be classified as other content.
-const NOT_OURS: &[&str] = &[
+const UNRELATED_PATHS: &[&str] = &[
     "/photos/x.img",
     "/images/photo.img",
     "/images/x.iso",
@@ -195,7 +195,9 @@ fn installer_files_are_recognised_with_their_checksum_file() {
 
 #[test]
 fn checksum_files_and_signatures_are_mutable_metadata() {
-    for (path, is_list) in LISTS.iter().map(|path| (path, true)).chain(METADATA.iter().map(|path| (path, false))) {
+    for (path, is_list) in
+        CHECKSUM_FILES.iter().map(|path| (path, true)).chain(METADATA.iter().map(|path| (path, false)))
+    {
         let got = classify(&url(path));
         assert_eq!((got.class, got.is_installer), (Class::MutableMetadata, false), "{path}");
         assert_eq!((is_checksum_file(&url(path)), checksum_file_url(&url(path))), (is_list, None), "{path}");
@@ -204,7 +206,7 @@ fn checksum_files_and_signatures_are_mutable_metadata() {
 
 #[test]
 fn lookalike_paths_are_not_installer_files() {
-    for path in NOT_OURS {
+    for path in UNRELATED_PATHS {
         assert_eq!(classify(&url(path)).class, Class::Other, "{path}");
         assert_eq!((is_checksum_file(&url(path)), checksum_file_url(&url(path))), (false, None), "{path}");
     }

@@ -14,16 +14,16 @@ use sha2::{Digest, Sha256};
 const HEADER_MAX: usize = 256 * 1024;
 
 /// The size in bytes of the header length and the padding after it.
-const PRELUDE: usize = 8;
+const PRELUDE_LEN: usize = 8;
 
 /// The size in bytes of the header's content length field, which the checksum excludes.
-const SIZE: usize = 8;
+const SIZE_FIELD_LEN: usize = 8;
 
 /// The position of the file mode in the hashed part of the header, after the owner and group.
-const MODE: std::ops::Range<usize> = 8..12;
+const MODE_FIELD: std::ops::Range<usize> = 8..12;
 
 /// The size of the decompression buffer, in bytes.
-const PIECE: usize = 32 * 1024;
+const UNPACK_BUFFER_BYTES: usize = 32 * 1024;
 
 /// A streaming hasher for `.filez` objects.
 #[derive(Default)]
@@ -31,14 +31,14 @@ pub(crate) struct FilezHasher {
     sha256: Sha256,
     /// The bytes received so far that precede the compressed content.
     head: Vec<u8>,
-    content: Option<Content>,
+    content: Option<ContentDecoder>,
     is_broken: bool,
 }
 
-struct Content {
+struct ContentDecoder {
     inflate: Decompress,
     /// The number of decompressed bytes still expected.
-    left: u64,
+    remaining: u64,
     /// False for a symbolic link, which has no content.
     is_file: bool,
     has_ended: bool,
@@ -60,7 +60,7 @@ impl FilezHasher {
     /// Returns the checksum, or `None` if the input was not a complete and valid `.filez`.
     pub(crate) fn finish(self) -> Option<[u8; 32]> {
         let content = self.content.filter(|_| !self.is_broken)?;
-        let is_whole = content.left == 0 && content.has_ended == content.is_file;
+        let is_whole = content.remaining == 0 && content.has_ended == content.is_file;
         is_whole.then(|| self.sha256.finalize().into())
     }
 
@@ -68,33 +68,34 @@ impl FilezHasher {
     fn read_head<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let length = |head: &[u8]| {
             let bytes: [u8; 4] = head.get(..4)?.try_into().ok()?;
-            Some(PRELUDE + usize::try_from(u32::from_be_bytes(bytes)).ok()?)
+            Some(PRELUDE_LEN + usize::try_from(u32::from_be_bytes(bytes)).ok()?)
         };
-        let wanted = if self.head.len() < PRELUDE { PRELUDE } else { length(&self.head).unwrap_or(PRELUDE) };
+        let wanted =
+            if self.head.len() < PRELUDE_LEN { PRELUDE_LEN } else { length(&self.head).unwrap_or(PRELUDE_LEN) };
         if wanted > HEADER_MAX {
             self.is_broken = true;
             return bytes;
         }
         let (head, rest) = bytes.split_at(bytes.len().min(wanted - self.head.len()));
         self.head.extend_from_slice(head);
-        if self.head.len() > PRELUDE && length(&self.head) == Some(self.head.len()) {
+        if self.head.len() > PRELUDE_LEN && length(&self.head) == Some(self.head.len()) {
             match self.begin_content() {
                 Some(content) => self.content = Some(content),
                 None => self.is_broken = true,
             }
-        } else if length(&self.head) == Some(PRELUDE) {
+        } else if length(&self.head) == Some(PRELUDE_LEN) {
             self.is_broken = true;
         }
         rest
     }
 
-    fn begin_content(&mut self) -> Option<Content> {
-        let (prelude, header) = self.head.split_at(PRELUDE);
-        let (size, named) = header.split_at_checked(SIZE)?;
+    fn begin_content(&mut self) -> Option<ContentDecoder> {
+        let (prelude, header) = self.head.split_at(PRELUDE_LEN);
+        let (size, named) = header.split_at_checked(SIZE_FIELD_LEN)?;
         let (fields, offset) = named.split_at_checked(named.len().checked_sub(offset_len(header.len()))?)?;
         let mut bytes = [0; 4];
         bytes[..offset.len()].copy_from_slice(offset);
-        let offset = u32::from_le_bytes(bytes).checked_sub(u32::try_from(SIZE).ok()?)?;
+        let offset = u32::from_le_bytes(bytes).checked_sub(u32::try_from(SIZE_FIELD_LEN).ok()?)?;
         let offset_len = (1..=4).find(|len| offset_len(fields.len() + len) == *len)?;
         let length = u32::try_from(fields.len() + offset_len).ok()?;
         self.sha256.update(length.to_be_bytes());
@@ -102,31 +103,31 @@ impl FilezHasher {
         self.sha256.update(fields);
         self.sha256.update(&offset.to_le_bytes()[..offset_len]);
         let left = u64::from_be_bytes(size.try_into().ok()?);
-        let mode = u32::from_be_bytes(fields.get(MODE)?.try_into().ok()?);
+        let mode = u32::from_be_bytes(fields.get(MODE_FIELD)?.try_into().ok()?);
         let is_file = mode & 0o170_000 == 0o100_000;
-        Some(Content { inflate: Decompress::new(false), left, is_file, has_ended: false })
+        Some(ContentDecoder { inflate: Decompress::new(false), remaining: left, is_file, has_ended: false })
     }
 }
 
-impl Content {
+impl ContentDecoder {
     /// Decompresses and hashes `bytes`, and returns the unconsumed input, which the caller must pass again. Returns
     /// `None` if the data is corrupt.
     fn unpack<'b>(&mut self, mut bytes: &'b [u8], sha256: &mut Sha256) -> Option<&'b [u8]> {
         if self.has_ended || !self.is_file {
             return None;
         }
-        let mut piece = [0; PIECE];
+        let mut piece = [0; UNPACK_BUFFER_BYTES];
         loop {
             let (taken, given) = (self.inflate.total_in(), self.inflate.total_out());
             let status = self.inflate.decompress(bytes, &mut piece, FlushDecompress::None).ok()?;
             let taken = usize::try_from(self.inflate.total_in() - taken).ok()?;
             let given = usize::try_from(self.inflate.total_out() - given).ok()?;
-            self.left = self.left.checked_sub(given as u64)?;
+            self.remaining = self.remaining.checked_sub(given as u64)?;
             self.has_ended = status == Status::StreamEnd;
             sha256.update(&piece[..given]);
             bytes = &bytes[taken..];
             // If the output buffer is full, the decompressor may have more output pending, so the loop continues.
-            if self.has_ended || given < PIECE {
+            if self.has_ended || given < UNPACK_BUFFER_BYTES {
                 return (self.has_ended || bytes.is_empty() || taken + given > 0).then_some(bytes);
             }
         }
@@ -150,7 +151,7 @@ mod tests {
     use std::io::Write;
 
     /// Feeds `filez` to the hasher in chunks of `piece` bytes and returns the checksum in hexadecimal.
-    fn name(filez: &[u8], piece: usize) -> Option<String> {
+    fn object_name(filez: &[u8], piece: usize) -> Option<String> {
         let mut unpacked = FilezHasher::default();
         filez.chunks(piece).for_each(|bytes| unpacked.update(bytes));
         Some(unpacked.finish()?.iter().map(|byte| format!("{byte:02x}")).collect())
@@ -158,7 +159,7 @@ mod tests {
 
     /// Builds a `.filez` for a world-readable file owned by root, as libostree 2022.7 does, but with the given
     /// compression level.
-    fn hello(level: u32) -> Vec<u8> {
+    fn hello_object(level: u32) -> Vec<u8> {
         let header =
             [&4000_u64.to_be_bytes()[..], &[0; 8], &0o100_644_u32.to_be_bytes(), &[0; 4], b"\0", b"\x19"].concat();
         let mut packed = [&u32::try_from(header.len()).unwrap().to_be_bytes()[..], &[0; 4], &header].concat();
@@ -170,28 +171,28 @@ mod tests {
 
     #[test]
     fn checksum_is_independent_of_compression_and_chunking() {
-        let expected = name(&hello(9), usize::MAX);
-        assert_eq!(expected.as_deref(), Some(HELLO));
+        let expected = object_name(&hello_object(9), usize::MAX);
+        assert_eq!(expected.as_deref(), Some(HELLO_DIGEST));
         for (level, piece) in [(0, 1), (0, 7), (1, 100), (6, 26), (9, 1)] {
-            assert_eq!(name(&hello(level), piece), expected, "{level} {piece}");
+            assert_eq!(object_name(&hello_object(level), piece), expected, "{level} {piece}");
         }
     }
 
-    const HELLO: &str = "2a08ab8d9295f53fa3fab5e07b999f16ddf323639bd9398129e900778587827d";
+    const HELLO_DIGEST: &str = "2a08ab8d9295f53fa3fab5e07b999f16ddf323639bd9398129e900778587827d";
 
     #[test]
     fn truncated_or_corrupt_object_does_not_verify() {
-        let whole = hello(1);
+        let whole = hello_object(1);
         for cut in [0, 3, 8, 20, 34, whole.len() / 2, whole.len() - 1] {
-            assert_eq!(name(&whole[..cut], 10), None, "{cut} bytes");
+            assert_eq!(object_name(&whole[..cut], 10), None, "{cut} bytes");
         }
-        assert_eq!(name(&[&whole[..], b"x"].concat(), 10), None, "more than there is");
-        assert_eq!(name(b"<!doctype html><html><body>Please log in</body></html>", 10), None);
-        assert_eq!(name(&[0; 100], 10), None);
+        assert_eq!(object_name(&[&whole[..], b"x"].concat(), 10), None, "more than there is");
+        assert_eq!(object_name(b"<!doctype html><html><body>Please log in</body></html>", 10), None);
+        assert_eq!(object_name(&[0; 100], 10), None);
         let is_noticed = |at: &usize| {
             let mut damaged = whole.clone();
             damaged[*at] ^= 1;
-            name(&damaged, 100).as_deref() != Some(HELLO)
+            object_name(&damaged, 100).as_deref() != Some(HELLO_DIGEST)
         };
         // Only the first 48 bytes are tested. Changing a later back-reference distance can produce the same content.
         let missed: Vec<_> = (0..48).filter(|at| !is_noticed(at)).collect();
@@ -201,8 +202,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(0_u8..=255, 0..300), length in 0_u8..64) {
-            name(&bytes, 17);
-            name(&[&[0, 0, 0, length, 0, 0, 0, 0][..], &bytes].concat(), 17);
+            object_name(&bytes, 17);
+            object_name(&[&[0, 0, 0, length, 0, 0, 0, 0][..], &bytes].concat(), 17);
         }
     }
 }

@@ -20,7 +20,7 @@ impl FamilyRules for Ostree {
             return None;
         }
         match &*place.grandparent {
-            "objects" => object(&place.parent, &place.name),
+            "objects" => classify_object(&place.parent, &place.name),
             // Match a static delta part, `deltas/XX/REST/0`. The server can regenerate it under the same name.
             _ => {
                 let dirs: Vec<&str> = place.dirs().collect();
@@ -49,7 +49,7 @@ impl FamilyRules for Ostree {
 }
 
 /// Classifies `objects/XX/REST.KIND`. The name is the SHA-256 of the file, or of the decompressed content for `.filez`.
-fn object(first: &str, name: &str) -> PathMatch {
+fn classify_object(first: &str, name: &str) -> PathMatch {
     let digest =
         |algorithm, rest: &str| Digest::from_hex(algorithm, &format!("{first}{rest}")).filter(|_| first.len() == 2);
     if let Some(rest) = strip_ending(name, ".filez") {

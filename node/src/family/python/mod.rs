@@ -13,14 +13,14 @@ pub(super) struct Python;
 const EXTENSIONS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".egg", ".tgz"];
 
 /// The suffix of the file next to a wheel from which installers read its dependencies.
-const METADATA: &str = ".metadata";
+const METADATA_SUFFIX: &str = ".metadata";
 
 impl FamilyRules for Python {
     /// PyPI stores each file under its BLAKE2b-256 digest, as `packages/AA/BB/REST/FILE`. A `.metadata` file shares
     /// that directory, so the digest does not apply to it.
     fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         let name = &*place.name;
-        let (file, is_metadata) = strip_ending(name, METADATA).map_or((name, false), |file| (file, true));
+        let (file, is_metadata) = strip_ending(name, METADATA_SUFFIX).map_or((name, false), |file| (file, true));
         let is_distributed = EXTENSIONS.iter().any(|ending| strip_ending(file, ending).is_some());
         if !is_distributed || place.parameters().next().is_some() {
             return None;

@@ -6,15 +6,15 @@ use std::io::{self, BufRead};
 use super::{Rpm, primary, relation, repomd, version};
 use crate::family::listing::{Listing, RepositoryDirs, release_number};
 use crate::family::relation::{Comparison, Dependency, Relation};
-use crate::family::{Metadata, Package, SignatureLocation};
+use crate::family::{MetadataFormat, Package, SignatureLocation};
 use crate::os::clock::Timestamp;
 
-impl Metadata for Rpm {
+impl MetadataFormat for Rpm {
     fn format_tag(&self) -> u8 {
         b'r'
     }
 
-    fn root<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
+    fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
         Some(RepositoryDirs::all(dir.strip_suffix("/repodata").filter(|_| name == "repomd.xml")?))
     }
 
@@ -22,20 +22,24 @@ impl Metadata for Rpm {
         false
     }
 
-    fn root_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
-        Some(repomd::read)
+    fn top_level_reader(&self) -> Option<fn(&[u8]) -> io::Result<Listing>> {
+        Some(repomd::parse_repomd)
     }
 
-    fn signature(&self, _: &str) -> SignatureLocation {
+    fn signature_location(&self, _: &str) -> SignatureLocation {
         SignatureLocation::Detached(".asc")
     }
 
-    fn fallback_root(&self, _: &str) -> Option<&'static str> {
+    fn fallback_top_level(&self, _: &str) -> Option<&'static str> {
         None
     }
 
-    fn read(&self, list: &mut dyn BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-        primary::read(list, each)
+    fn read_packages(
+        &self,
+        package_index: &mut dyn BufRead,
+        each: &mut dyn FnMut(Package) -> io::Result<()>,
+    ) -> io::Result<()> {
+        primary::read_packages(package_index, each)
     }
 
     fn compare_versions(&self, a: &str, b: &str) -> Ordering {
@@ -46,12 +50,12 @@ impl Metadata for Rpm {
         version::satisfies(version, comparison, bound)
     }
 
-    fn needs<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
-        relation::needs(text)
+    fn parse_dependencies<'t>(&self, text: &'t str) -> Vec<Dependency<'t>> {
+        relation::parse_dependencies(text)
     }
 
-    fn provided<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
-        relation::provided(text)
+    fn parse_provides<'t>(&self, text: &'t str) -> Vec<Relation<'t>> {
+        relation::parse_provides(text)
     }
 
     fn is_arch_independent(&self, arch: &str) -> bool {
@@ -66,7 +70,7 @@ impl Metadata for Rpm {
         arch
     }
 
-    fn usual_roots(&self) -> &'static [&'static [&'static str]] {
+    fn usual_top_level_paths(&self) -> &'static [&'static [&'static str]] {
         &[&["repodata/repomd.xml"]]
     }
 
@@ -112,12 +116,12 @@ impl Metadata for Rpm {
 
     /// Estimates the current Fedora release numbers from the date. Fedora has a new release every April and October.
     fn likely_releases(&self, dir: &str, now: Timestamp) -> Vec<String> {
-        const IN_USE: u64 = 5;
+        const RELEASES_IN_USE: u64 = 5;
         const HALF_A_YEAR: u64 = 365 * 24 * 3600 / 2;
         let (known, since) = (42, 1_744_675_200);
         let newest = known + now.unix_seconds().saturating_sub(since) / HALF_A_YEAR;
         match dir.ends_with("releases/") || dir.ends_with("updates/") {
-            true => (0..IN_USE).map(|age| (newest - age).to_string()).collect(),
+            true => (0..RELEASES_IN_USE).map(|age| (newest - age).to_string()).collect(),
             false => Vec::new(),
         }
     }
@@ -126,7 +130,7 @@ impl Metadata for Rpm {
         true
     }
 
-    fn release(&self, dirs: &[&str]) -> Option<String> {
+    fn release_name(&self, dirs: &[&str]) -> Option<String> {
         release_number(dirs)
     }
 

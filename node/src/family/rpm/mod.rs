@@ -8,16 +8,16 @@ mod version;
 
 use super::classify::{Installer, PathMatch, is_word, strip_ending};
 use super::images::is_arch;
-use super::naming::{begins_with_digit, has_digit, without_last};
+use super::naming::{begins_with_digit, has_digit, strip_last_parts};
 use super::url_path::UrlPath;
-use super::{Class, Client, Distribution, FamilyRules, MagicNumber};
+use super::{Class, ClientTool, Distribution, FamilyRules, MagicNumber};
 use crate::content::Digest;
 
 #[derive(Debug)]
 pub(super) struct Rpm;
 
-const CLIENTS: [Client; 2] = [
-    Client {
+const CLIENTS: [ClientTool; 2] = [
+    ClientTool {
         name: "dnf",
         title: "dnf: Fedora, RHEL and derivatives",
         agents: &["libdnf", "dnf", "librepo", "yum", "urlgrabber", "PackageKit"],
@@ -27,7 +27,7 @@ const CLIENTS: [Client; 2] = [
                   # It caches plain http only. With this at the end of a metalink dnf finds no other mirrors (openh264 has no such ones):\n# &protocol=http\n\
                   # Repositories over https are cached when asked for as http://{node}/HTTPS///HOST/PATH in `baseurl`.\n",
     },
-    Client {
+    ClientTool {
         name: "zypper",
         title: "zypper: openSUSE, SLE",
         agents: &["ZYpp"],
@@ -47,9 +47,9 @@ impl FamilyRules for Rpm {
             return Some((Class::Package, None));
         }
         if place.parent == "repodata" {
-            return Some(repodata(&place.name));
+            return Some(classify_repodata(&place.name));
         }
-        yast(place).or_else(|| mirror_list(place))
+        classify_yast_file(place).or_else(|| mirror_list(place))
     }
 
     /// The checksum at the start of a file name in `repodata` is not always that of the file. `repomd.xml` is
@@ -106,10 +106,10 @@ impl Distribution for Rpm {
     /// Extracts the name and architecture from `NAME-VERSION-RELEASE.ARCH.rpm`.
     fn package_name<'f>(&self, _: &'f str, file: &'f str) -> Option<(&'f str, &'f str)> {
         let (stem, arch) = file.strip_suffix(".rpm")?.rsplit_once('.')?;
-        Some((without_last(stem, 2)?, arch))
+        Some((strip_last_parts(stem, 2)?, arch))
     }
 
-    fn patterns(&self) -> &'static [&'static str] {
+    fn url_patterns(&self) -> &'static [&'static str] {
         &[
             r"^[^?]*[^/?]\.d?rpm(\?|$)",
             r"^[^?]*/repodata/[^/?]+(\?|$)",
@@ -122,13 +122,14 @@ impl Distribution for Rpm {
         ]
     }
 
-    fn clients(&self) -> &'static [Client] {
+    fn clients(&self) -> &'static [ClientTool] {
         &CLIENTS
     }
 }
 
-/// Classifies a file in `repodata`. It is immutable only if its name starts with a checksum (`0123…-primary.xml.zst`).
-fn repodata(name: &str) -> (Class, Option<Digest>) {
+/// Classifies a file in `repodata`. It is immutable only if its name starts with a checksum
+/// (`0123…-primary.xml.zst`).
+fn classify_repodata(name: &str) -> (Class, Option<Digest>) {
     match name.split_once('-').and_then(|(checksum, _)| Digest::from_hex_by_length(checksum)) {
         Some(digest) => (Class::ImmutableMetadata, Some(digest)),
         None => (Class::MutableMetadata, None),
@@ -136,7 +137,7 @@ fn repodata(name: &str) -> (Class, Option<Digest>) {
 }
 
 /// Recognises the metadata outside `repodata` that zypper and installers request.
-fn yast(place: &UrlPath<'_>) -> PathMatch {
+fn classify_yast_file(place: &UrlPath<'_>) -> PathMatch {
     let name = place.name.as_ref();
     let signed = name.strip_suffix(".asc").or_else(|| name.strip_suffix(".key")).unwrap_or(name);
     let media = place.parent.strip_prefix("media.").is_some_and(|number| number.parse::<u8>().is_ok());

@@ -7,9 +7,9 @@ use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 
 use crate::content::{Algorithm, Digest};
-use crate::family::package::{Package, Relations, algorithm, checked, checked_package_path, invalid_data};
+use crate::family::package::{Package, Relations, checked_package_path, checked_value, invalid_data, parse_algorithm};
 use crate::family::xml;
-use crate::family::xml::entity;
+use crate::family::xml::resolve_entity;
 
 /// Maximum nesting depth of XML elements.
 const DEPTH_MAX: usize = 32;
@@ -33,12 +33,12 @@ struct PartialPackage {
     /// Whether `xml:base` places the package outside the repository.
     is_elsewhere: bool,
     relations: Relations,
-    section: Section,
+    section: RelationSection,
 }
 
 /// The relationship list that the parser is currently in.
 #[derive(Clone, Copy, Default)]
-enum Section {
+enum RelationSection {
     Provides,
     Requires,
     Recommends,
@@ -49,15 +49,15 @@ enum Section {
 
 /// The element whose text is being read.
 #[derive(Clone, Copy, PartialEq)]
-enum Text {
+enum TextElement {
     Name,
     Arch,
     Checksum(Option<Algorithm>),
     File,
 }
 
-pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
-    let mut reader = Reader::from_reader(EventLimitReader { input, left: EVENT_MAX });
+pub(super) fn read_packages(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Result<()>) -> io::Result<()> {
+    let mut reader = Reader::from_reader(EventLimitReader { input, remaining: EVENT_MAX });
     let mut buffer = Vec::new();
     let mut depth = 0;
     let mut package: Option<PartialPackage> = None;
@@ -66,7 +66,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
     let mut is_primary = false;
     loop {
         buffer.clear();
-        reader.get_mut().left = EVENT_MAX;
+        reader.get_mut().remaining = EVENT_MAX;
         let at = reader.buffer_position();
         let event = reader.read_event_into(&mut buffer).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?;
         let is_empty = matches!(event, Event::Empty(_));
@@ -81,7 +81,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
                     ("metadata", None) => is_primary = true,
                     ("package", None) if is_primary && !is_empty => package = Some(PartialPackage::default()),
                     (name, Some(package)) => {
-                        text = package.begin(name, &element)?.filter(|_| !is_empty);
+                        text = package.start_element(name, &element)?.filter(|_| !is_empty);
                         value.clear();
                     }
                     _ => {}
@@ -89,22 +89,22 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
             }
             Event::Text(part) if text.is_some() => {
                 value.push_str(&part);
-                checked(&value)?;
+                checked_value(&value)?;
             }
             Event::GeneralRef(name) if text.is_some() => {
-                value.push_str(&entity(&name).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?);
-                checked(&value)?;
+                value.push_str(&resolve_entity(&name).map_err(|e| invalid_data(format!("at byte {at}: {e}")))?);
+                checked_value(&value)?;
             }
             Event::CData(part) if text.is_some() => {
                 value.push_str(&part);
-                checked(&value)?;
+                checked_value(&value)?;
             }
             Event::End(element) => {
                 depth = depth
                     .checked_sub(1)
                     .ok_or_else(|| invalid_data(format!("at byte {at}: closing tag without an opening tag")))?;
                 if let (Some(package), Some(text)) = (&mut package, text.take()) {
-                    package.end(text, value.trim());
+                    package.end_element(text, value.trim());
                 }
                 if element.local_name().as_ref() == "package"
                     && let Some(done) = package.take()
@@ -124,7 +124,7 @@ pub(super) fn read(input: impl BufRead, each: &mut dyn FnMut(Package) -> io::Res
 /// A reader that fails before a single XML event can use too much memory.
 struct EventLimitReader<R> {
     input: R,
-    left: usize,
+    remaining: usize,
 }
 
 impl<R: BufRead> Read for EventLimitReader<R> {
@@ -137,59 +137,63 @@ impl<R: BufRead> Read for EventLimitReader<R> {
 
 impl<R: BufRead> BufRead for EventLimitReader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Err(invalid_data("an XML construct is not terminated"));
         }
         self.input.fill_buf()
     }
 
     fn consume(&mut self, amount: usize) {
-        self.left = self.left.saturating_sub(amount);
+        self.remaining = self.remaining.saturating_sub(amount);
         self.input.consume(amount);
     }
 }
 
 impl PartialPackage {
     /// Handles a start tag inside a package. Returns the field that the element's text belongs to, if any.
-    fn begin(&mut self, name: &str, element: &BytesStart<'_>) -> io::Result<Option<Text>> {
+    fn start_element(&mut self, name: &str, element: &BytesStart<'_>) -> io::Result<Option<TextElement>> {
         let attribute = |name: &str| -> io::Result<Option<String>> {
-            let value = xml::attribute(element, name)?;
-            value.as_deref().map_or(Ok(()), |value| checked(value).map(|_| ()))?;
+            let value = xml::attribute_value(element, name)?;
+            value.as_deref().map_or(Ok(()), |value| checked_value(value).map(|_| ()))?;
             Ok(value)
         };
         match name {
-            "name" => return Ok(Some(Text::Name)),
-            "arch" => return Ok(Some(Text::Arch)),
-            "checksum" => return Ok(Some(Text::Checksum(attribute("type")?.and_then(|kind| algorithm(&kind))))),
+            "name" => return Ok(Some(TextElement::Name)),
+            "arch" => return Ok(Some(TextElement::Arch)),
+            "checksum" => {
+                return Ok(Some(TextElement::Checksum(attribute("type")?.and_then(|kind| parse_algorithm(&kind)))));
+            }
             "version" => {
                 let part = |name| Ok::<_, io::Error>(attribute(name)?.unwrap_or_default());
-                self.version = evr(&part("epoch")?, &part("ver")?, &part("rel")?);
+                self.version = format_evr(&part("epoch")?, &part("ver")?, &part("rel")?);
             }
             "size" => self.size = attribute("package")?.and_then(|size| size.parse().ok()),
             "location" => {
                 self.is_elsewhere = attribute("xml:base")?.is_some_and(|base| !base.is_empty());
                 self.path = attribute("href")?;
             }
-            "provides" => self.section = Section::Provides,
-            "requires" => self.section = Section::Requires,
-            "recommends" => self.section = Section::Recommends,
-            "conflicts" | "obsoletes" | "suggests" | "supplements" | "enhances" => self.section = Section::Other,
+            "provides" => self.section = RelationSection::Provides,
+            "requires" => self.section = RelationSection::Requires,
+            "recommends" => self.section = RelationSection::Recommends,
+            "conflicts" | "obsoletes" | "suggests" | "supplements" | "enhances" => {
+                self.section = RelationSection::Other
+            }
             "entry" => {
                 let mut line = attribute("name")?.unwrap_or_default();
-                if let Some(sign) = attribute("flags")?.and_then(|flags| operator(&flags)) {
+                if let Some(sign) = attribute("flags")?.and_then(|flags| comparison_operator(&flags)) {
                     let part = |name| Ok::<_, io::Error>(attribute(name)?.unwrap_or_default());
-                    line = format!("{line} {sign} {}", evr(&part("epoch")?, &part("ver")?, &part("rel")?));
+                    line = format!("{line} {sign} {}", format_evr(&part("epoch")?, &part("ver")?, &part("rel")?));
                 }
-                self.relate(self.section, &line);
+                self.add_relation(self.section, &line);
             }
             // `primary.xml` includes the files that packages commonly depend on. The rest are in `filelists.xml`.
-            "file" => return Ok(Some(Text::File)),
+            "file" => return Ok(Some(TextElement::File)),
             _ => {}
         }
         Ok(None)
     }
 
-    fn end(&mut self, text: Text, value: &str) {
+    fn end_element(&mut self, text: TextElement, value: &str) {
         // Elements inside `format` can have the same names. The first occurrence is the package's own.
         let set = |place: &mut String| {
             if place.is_empty() {
@@ -197,22 +201,22 @@ impl PartialPackage {
             }
         };
         match text {
-            Text::Name => set(&mut self.name),
-            Text::Arch => set(&mut self.arch),
-            Text::Checksum(Some(algorithm)) if self.digest.is_none() => {
+            TextElement::Name => set(&mut self.name),
+            TextElement::Arch => set(&mut self.arch),
+            TextElement::Checksum(Some(algorithm)) if self.digest.is_none() => {
                 self.digest = Digest::from_hex(algorithm, value);
             }
-            Text::Checksum(_) => {}
-            Text::File => self.relate(Section::Provides, value),
+            TextElement::Checksum(_) => {}
+            TextElement::File => self.add_relation(RelationSection::Provides, value),
         }
     }
 
-    fn relate(&mut self, section: Section, line: &str) {
+    fn add_relation(&mut self, section: RelationSection, line: &str) {
         let text = match section {
-            Section::Provides => &mut self.relations.provides,
-            Section::Requires => &mut self.relations.needs,
-            Section::Recommends => &mut self.relations.recommends,
-            Section::Other => return,
+            RelationSection::Provides => &mut self.relations.provides,
+            RelationSection::Requires => &mut self.relations.needs,
+            RelationSection::Recommends => &mut self.relations.recommends,
+            RelationSection::Other => return,
         };
         if !line.contains('\n') && text.len() + line.len() < RELATIONS_MAX {
             let separator = if text.is_empty() { "" } else { "\n" };
@@ -242,13 +246,13 @@ impl PartialPackage {
 }
 
 /// Formats `EPOCH:VERSION-RELEASE`, omitting an empty or zero epoch and an empty release.
-fn evr(epoch: &str, version: &str, release: &str) -> String {
+fn format_evr(epoch: &str, version: &str, release: &str) -> String {
     let epoch = if epoch.is_empty() || epoch == "0" { String::new() } else { format!("{epoch}:") };
     let release = if release.is_empty() { String::new() } else { format!("-{release}") };
     format!("{epoch}{version}{release}")
 }
 
-fn operator(flags: &str) -> Option<&'static str> {
+fn comparison_operator(flags: &str) -> Option<&'static str> {
     Some(match flags {
         "EQ" => "=",
         "LT" => "<",
@@ -263,16 +267,16 @@ fn operator(flags: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    fn listed(text: &str) -> io::Result<Vec<Package>> {
+    fn parse_packages(text: &str) -> io::Result<Vec<Package>> {
         let mut packages = Vec::new();
-        read(text.as_bytes(), &mut |package| {
+        read_packages(text.as_bytes(), &mut |package| {
             packages.push(package);
             Ok(())
         })?;
         Ok(packages)
     }
 
-    fn package(inside: &str) -> String {
+    fn package_xml(inside: &str) -> String {
         format!(
             r#"<?xml version="1.0" encoding="UTF-8"?>
 <metadata xmlns="http://linux.duke.edu/metadata/common" xmlns:rpm="http://linux.duke.edu/metadata/rpm" packages="1">
@@ -284,7 +288,7 @@ mod tests {
 
     #[test]
     fn package_fields_and_relations_are_parsed() {
-        let text = package(&format!(
+        let text = package_xml(&format!(
             r#"<name>a&amp;b</name><arch>x86_64</arch><version epoch="2" ver="1.0~rc1^git" rel="3.fc41"/>
             <checksum type="sha256" pkgid="YES">{SHA}</checksum><summary>A &lt;b> <![CDATA[c]]></summary>
             <size package="1234" installed="5" archive="6"/><!-- x --><location href="Packages/a/a%20b.rpm"/>
@@ -293,7 +297,7 @@ mod tests {
             <rpm:conflicts><rpm:entry name="x"/></rpm:conflicts><rpm:recommends><rpm:entry name="e"/></rpm:recommends>
             <rpm:header-range start="4504" end="8"/><file>/usr/bin/a&amp;b</file></format>"#
         ));
-        let packages = listed(&text).unwrap();
+        let packages = parse_packages(&text).unwrap();
         let [package] = &packages[..] else { panic!("{packages:?}") };
         assert_eq!((&*package.name, &*package.arch, &*package.version), ("a&b", "x86_64", "2:1.0~rc1^git-3.fc41"));
         assert_eq!((&*package.path, package.size), ("Packages/a/a%20b.rpm", 1234));
@@ -312,14 +316,14 @@ mod tests {
             r#"<checksum type="sha256">00</checksum><size package="1"/><location href="a.rpm"/>"#.to_owned(),
             r#"<checksum type="crc">00</checksum><size package="1"/><location href="a.rpm"/>"#.to_owned(),
         ] {
-            assert_eq!(listed(&package(&inside)).unwrap(), [], "{inside}");
+            assert_eq!(parse_packages(&package_xml(&inside)).unwrap(), [], "{inside}");
         }
     }
 
     #[test]
     fn endless_element_fails_after_bounded_read() {
-        struct Counted<R>(R, usize);
-        impl<R: Read> Read for Counted<R> {
+        struct CountingReader<R>(R, usize);
+        impl<R: Read> Read for CountingReader<R> {
             fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
                 let read = self.0.read(buf)?;
                 self.1 += read;
@@ -327,22 +331,23 @@ mod tests {
             }
         }
         for start in ["<metadata>", "<metadata><package name='", "<metadata><!--", "<metadata><package><name>", "<"] {
-            let mut endless = Counted(start.as_bytes().chain(io::repeat(b'x')), 0);
-            assert!(read(io::BufReader::new(&mut endless), &mut |_| Ok(())).is_err());
+            let mut endless = CountingReader(start.as_bytes().chain(io::repeat(b'x')), 0);
+            assert!(read_packages(io::BufReader::new(&mut endless), &mut |_| Ok(())).is_err());
             assert!(endless.1 < 2 * EVENT_MAX, "{start}: {}", endless.1);
         }
         let name = format!("<name>{}&#233;</name>", "a".repeat(4095));
-        assert!(listed(&package(&name)).is_err(), "longer than a name is, and no character is cut");
+        assert!(parse_packages(&package_xml(&name)).is_err(), "longer than a name is, and no character is cut");
     }
 
     #[test]
     fn malformed_index_is_rejected() {
-        let right =
-            package(&format!(r#"<checksum type="sha256">{SHA}</checksum><size package="1"/><location href="a.rpm"/>"#));
-        assert_eq!(listed(&right).unwrap().len(), 1);
-        assert_eq!(listed(&right.replace("a.rpm", "..//../pool/a.rpm")).unwrap()[0].path, "../../pool/a.rpm");
+        let right = package_xml(&format!(
+            r#"<checksum type="sha256">{SHA}</checksum><size package="1"/><location href="a.rpm"/>"#
+        ));
+        assert_eq!(parse_packages(&right).unwrap().len(), 1);
+        assert_eq!(parse_packages(&right.replace("a.rpm", "..//../pool/a.rpm")).unwrap()[0].path, "../../pool/a.rpm");
         for nowhere in ["b/../a.rpm", &format!("{}a.rpm", "../".repeat(17))] {
-            assert_eq!(listed(&right.replace("a.rpm", nowhere)).unwrap(), [], "{nowhere}");
+            assert_eq!(parse_packages(&right.replace("a.rpm", nowhere)).unwrap(), [], "{nowhere}");
         }
         for wrong in [
             right.replace("</metadata>", ""),
@@ -352,7 +357,7 @@ mod tests {
             "<html><body>not found</body></html>".into(),
             String::new(),
         ] {
-            assert!(listed(&wrong).is_err(), "{wrong:.80}");
+            assert!(parse_packages(&wrong).is_err(), "{wrong:.80}");
         }
     }
 }

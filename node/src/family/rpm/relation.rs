@@ -8,16 +8,16 @@ use crate::family::relation::{Comparison, Dependency, Relation};
 const RICH_DEPTH_MAX: usize = 8;
 const RICH_MAX: usize = 64;
 
-pub(super) fn needs(text: &str) -> Vec<Dependency<'_>> {
-    text.lines().flat_map(needs_of).collect()
+pub(super) fn parse_dependencies(text: &str) -> Vec<Dependency<'_>> {
+    text.lines().flat_map(parse_dependency).collect()
 }
 
-pub(super) fn provided(text: &str) -> Vec<Relation<'_>> {
-    text.lines().filter_map(relation).collect()
+pub(super) fn parse_provides(text: &str) -> Vec<Relation<'_>> {
+    text.lines().filter_map(parse_relation).collect()
 }
 
 /// Parses `NAME` or `NAME OP VERSION`. The name can contain spaces if it is a file path.
-fn relation(text: &str) -> Option<Relation<'_>> {
+fn parse_relation(text: &str) -> Option<Relation<'_>> {
     let text = text.trim();
     let mut words = text.rsplitn(3, ' ');
     let bound = match (words.next(), words.next(), words.next()) {
@@ -29,29 +29,29 @@ fn relation(text: &str) -> Option<Relation<'_>> {
     (!name.is_empty() && !name.starts_with("rpmlib(")).then(|| Relation { name, bounds: bound.into_iter().collect() })
 }
 
-fn needs_of(line: &str) -> Vec<Dependency<'_>> {
+fn parse_dependency(line: &str) -> Vec<Dependency<'_>> {
     let line = line.trim();
     match line.strip_prefix('(') {
-        Some(mut inside) => rich(&mut inside, 0).unwrap_or_default(),
-        None => relation(line).map(Dependency::from).into_iter().collect(),
+        Some(mut inside) => parse_rich_dependency(&mut inside, 0).unwrap_or_default(),
+        None => parse_relation(line).map(Dependency::from).into_iter().collect(),
     }
 }
 
 /// Parses a rich dependency from after its opening parenthesis to its closing one. Returns dependencies that must all
 /// be satisfied.
-fn rich<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> {
-    let mut needs = operand(text, depth)?;
+fn parse_rich_dependency<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> {
+    let mut needs = parse_operand(text, depth)?;
     loop {
         if let Some(rest) = text.trim_start().strip_prefix(')') {
             *text = rest;
             return Some(needs);
         }
-        let operator = word(text);
-        let right = operand(text, depth)?;
+        let operator = next_word(text);
+        let right = parse_operand(text, depth)?;
         match operator {
             "and" => needs.extend(right),
-            "or" => needs = either(&needs, &right),
-            "with" => with(&mut needs, &right),
+            "or" => needs = combine_or(&needs, &right),
+            "with" => combine_with(&mut needs, &right),
             // A conditional dependency depends on what the machine has installed, so treat it as optional.
             "if" | "unless" => needs.iter_mut().for_each(|need| need.is_optional = true),
             "else" => needs.extend(right.into_iter().map(|need| Dependency { is_optional: true, ..need })),
@@ -64,15 +64,15 @@ fn rich<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> {
     }
 }
 
-fn operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> {
+fn parse_operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> {
     let start = text.trim_start();
     if let Some(inside) = start.strip_prefix('(') {
         *text = inside;
-        return (depth < RICH_DEPTH_MAX).then(|| rich(text, depth + 1))?;
+        return (depth < RICH_DEPTH_MAX).then(|| parse_rich_dependency(text, depth + 1))?;
     }
-    let name = word(text);
+    let name = next_word(text);
     let mut rest = *text;
-    let bound = Comparison::parse(word(&mut rest)).map(|comparison| (comparison, word(&mut rest)));
+    let bound = Comparison::parse(next_word(&mut rest)).map(|comparison| (comparison, next_word(&mut rest)));
     if bound.is_some() {
         *text = rest;
     }
@@ -81,7 +81,7 @@ fn operand<'t>(text: &mut &'t str, depth: usize) -> Option<Vec<Dependency<'t>>> 
 }
 
 /// Consumes the next word, which ends at whitespace or at an unmatched closing parenthesis.
-fn word<'t>(text: &mut &'t str) -> &'t str {
+fn next_word<'t>(text: &mut &'t str) -> &'t str {
     let start = text.trim_start();
     let mut open = 0usize;
     let end = start.find(|c: char| match c {
@@ -102,7 +102,7 @@ fn word<'t>(text: &mut &'t str) -> &'t str {
 }
 
 /// Returns dependencies equivalent to "all of `left`, or all of `right`".
-fn either<'t>(left: &[Dependency<'t>], right: &[Dependency<'t>]) -> Vec<Dependency<'t>> {
+fn combine_or<'t>(left: &[Dependency<'t>], right: &[Dependency<'t>]) -> Vec<Dependency<'t>> {
     let pairs = left.iter().flat_map(|a| right.iter().map(move |b| (a, b))).take(RICH_MAX + 1);
     let both = |(a, b): (&Dependency<'t>, &Dependency<'t>)| Dependency {
         any_of: a.any_of.iter().chain(&b.any_of).cloned().collect(),
@@ -111,9 +111,9 @@ fn either<'t>(left: &[Dependency<'t>], right: &[Dependency<'t>]) -> Vec<Dependen
     pairs.map(both).collect()
 }
 
-/// Handles `with`, which requires one package to satisfy both sides. Bounds on the same name are merged. If the names
-/// differ, only the left side is kept.
-fn with<'t>(left: &mut [Dependency<'t>], right: &[Dependency<'t>]) {
+/// Handles `with`, which requires one package to satisfy both sides. Bounds on the same name are merged. If the
+/// names differ, only the left side is kept.
+fn combine_with<'t>(left: &mut [Dependency<'t>], right: &[Dependency<'t>]) {
     if let ([Dependency { any_of: left, .. }], [Dependency { any_of: right, .. }]) = (left, right)
         && let ([left], [right]) = (&mut left[..], &right[..])
         && left.name == right.name

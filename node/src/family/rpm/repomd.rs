@@ -7,12 +7,12 @@ use quick_xml::events::Event;
 
 use crate::content::Digest;
 use crate::family::listing::Listing;
-use crate::family::package::{ExpectedChecksum, algorithm, checked_path, invalid_data};
-use crate::family::xml::attribute;
+use crate::family::package::{ExpectedChecksum, checked_path, invalid_data, parse_algorithm};
+use crate::family::xml::attribute_value;
 
 /// A `data` element of `repomd.xml`.
 #[derive(Default)]
-struct Data {
+struct DataElement {
     kind: String,
     path: Option<String>,
     digest: Option<Digest>,
@@ -20,10 +20,11 @@ struct Data {
     made: Option<u64>,
 }
 
-pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
+pub(super) fn parse_repomd(bytes: &[u8]) -> io::Result<Listing> {
     let mut reader = Reader::from_reader(bytes);
     let mut listing = Listing::default();
-    let (mut data, mut text, mut depth, mut is_root): (Option<Data>, Option<String>, usize, bool) = Default::default();
+    let (mut data, mut text, mut depth, mut is_root): (Option<DataElement>, Option<String>, usize, bool) =
+        Default::default();
     let mut digest_by = None;
     loop {
         let at = reader.buffer_position();
@@ -36,14 +37,16 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
                 match (element.local_name().as_ref(), &mut data) {
                     ("repomd", _) => is_root = true,
                     ("data", None) if !is_empty => {
-                        let kind = attribute(&element, "type")?.unwrap_or_default();
-                        data = Some(Data { kind, ..Data::default() });
+                        let kind = attribute_value(&element, "type")?.unwrap_or_default();
+                        data = Some(DataElement { kind, ..DataElement::default() });
                     }
                     ("location", Some(data)) => {
-                        let elsewhere = attribute(&element, "xml:base")?.is_some_and(|base| !base.is_empty());
-                        data.path = attribute(&element, "href")?.filter(|_| !elsewhere);
+                        let elsewhere = attribute_value(&element, "xml:base")?.is_some_and(|base| !base.is_empty());
+                        data.path = attribute_value(&element, "href")?.filter(|_| !elsewhere);
                     }
-                    ("checksum", Some(_)) => digest_by = attribute(&element, "type")?.and_then(|t| algorithm(&t)),
+                    ("checksum", Some(_)) => {
+                        digest_by = attribute_value(&element, "type")?.and_then(|t| parse_algorithm(&t))
+                    }
                     _ => {}
                 }
             }
@@ -76,7 +79,7 @@ pub(super) fn read(bytes: &[u8]) -> io::Result<Listing> {
     }
 }
 
-impl Data {
+impl DataElement {
     fn add_to(self, listing: &mut Listing) -> io::Result<()> {
         listing.published = listing.published.max(self.made);
         // Skip files outside the repository or with an unsupported digest. The size is optional, because old

@@ -3,27 +3,27 @@
 use std::cmp::Ordering;
 
 use crate::family::relation::Comparison;
-use crate::family::version::{Evr, Number, take};
+use crate::family::version::{Evr, Number, take_while};
 
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
-    Evr::of(a).compare(&Evr::of(b), compare_part)
+    Evr::parse(a).compare(&Evr::parse(b), compare_part)
 }
 
 /// Returns whether `version` satisfies the bound. In RPM, a name provided without a version satisfies every bound.
 pub(super) fn satisfies(version: Option<&str>, comparison: Comparison, bound: &str) -> bool {
     version.is_none_or(|version| {
-        comparison.accepts(Evr::of(version).compare_ignoring_missing_release(&Evr::of(bound), compare_part))
+        comparison.accepts(Evr::parse(version).compare_ignoring_missing_release(&Evr::parse(bound), compare_part))
     })
 }
 
 fn compare_part(a: &[u8], b: &[u8]) -> Ordering {
-    tokens(a).cmp(tokens(b))
+    tokenise(a).cmp(tokenise(b))
 }
 
 /// A component of a version. The variants are declared in sort order, so a tilde is older than the end of the version
 /// and a caret is newer.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Token<'v> {
+enum VersionToken<'v> {
     Tilde,
     End,
     Caret,
@@ -33,20 +33,20 @@ enum Token<'v> {
 
 /// Splits a version as `rpmvercmp` does, into tildes, carets and runs of letters or digits. All other characters are
 /// separators.
-fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
+fn tokenise(mut text: &[u8]) -> impl Iterator<Item = VersionToken<'_>> {
     let mut has_ended = false;
     std::iter::from_fn(move || {
-        take(&mut text, |b| !b.is_ascii_alphanumeric() && !matches!(b, b'~' | b'^'));
+        take_while(&mut text, |b| !b.is_ascii_alphanumeric() && !matches!(b, b'~' | b'^'));
         let token = match text {
             [] if has_ended => return None,
-            [] => Token::End,
-            [b'~', ..] => Token::Tilde,
-            [b'^', ..] => Token::Caret,
-            [b'0'..=b'9', ..] => Token::Number(Number::of(take(&mut text, u8::is_ascii_digit))),
-            _ => Token::Letters(take(&mut text, u8::is_ascii_alphabetic)),
+            [] => VersionToken::End,
+            [b'~', ..] => VersionToken::Tilde,
+            [b'^', ..] => VersionToken::Caret,
+            [b'0'..=b'9', ..] => VersionToken::Number(Number::from_digits(take_while(&mut text, u8::is_ascii_digit))),
+            _ => VersionToken::Letters(take_while(&mut text, u8::is_ascii_alphabetic)),
         };
-        has_ended = token == Token::End;
-        if matches!(token, Token::Tilde | Token::Caret) {
+        has_ended = token == VersionToken::End;
+        if matches!(token, VersionToken::Tilde | VersionToken::Caret) {
             text = &text[1..];
         }
         Some(token)
@@ -57,12 +57,12 @@ fn tokens(mut text: &[u8]) -> impl Iterator<Item = Token<'_>> {
 mod tests {
     use super::*;
     use crate::family::relation::Comparison::*;
-    use crate::family::version::tests::ascending;
+    use crate::family::version::tests::assert_ascending;
 
     #[test]
     fn versions_sort_in_rpm_order() {
         // These are the difficult cases from rpm's own test suite, arranged in ascending order.
-        ascending(
+        assert_ascending(
             compare,
             &[
                 &["~~", "~~."],

@@ -10,15 +10,15 @@ use crate::family::{ExpectedChecksum, classify};
 /// Maximum number of file digests remembered across all pages.
 const FILES_MAX: usize = 32 * 1024;
 
-pub(super) struct Pages(Cache<KeyHash, Digest>);
+pub(super) struct IndexPageDigests(Cache<KeyHash, Digest>);
 
-impl Default for Pages {
+impl Default for IndexPageDigests {
     fn default() -> Self {
         Self(Cache::new(FILES_MAX))
     }
 }
 
-impl std::fmt::Debug for Pages {
+impl std::fmt::Debug for IndexPageDigests {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Pages({})", self.0.len())
     }

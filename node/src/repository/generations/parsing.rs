@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::paths::prefixes;
-use super::state::{Generation, list_name};
+use super::paths::url_prefixes;
+use super::state::{Generation, index_name};
 use super::storage::MetadataDir;
 use super::{ContentId, Generations, ListedFile};
 use crate::content::{Digest, Url};
@@ -23,12 +23,12 @@ use crate::repository::root;
 use crate::repository::signature::Signature;
 
 /// How long a request waits for package indexes that are being parsed before it continues without them.
-pub(super) const TIMEOUT: Duration = Duration::from_millis(1500);
+pub(super) const INDEX_PARSE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a request waits for top-level metadata that is being parsed. Parsing is quick, and a client with the new
 /// metadata needs the new package indexes. The limit allows for a busy disk, but stays below the ten seconds of silence
 /// after which package managers give up.
-const ROOT_TIMEOUT: Duration = Duration::from_secs(6);
+const TOP_LEVEL_PARSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A pending job to parse cached metadata. While this value exists, requests for files in the same repository wait
 /// briefly.
@@ -40,8 +40,8 @@ pub struct ParseJob {
 
 #[derive(Debug, Clone)]
 enum MetadataKind {
-    Root(Url, ContentId),
-    List(Arc<str>, Family),
+    TopLevel(Url, ContentId),
+    PackageIndex(Arc<str>, Family),
 }
 
 /// The metadata that is being parsed.
@@ -54,11 +54,11 @@ pub(super) struct ActiveParses {
 }
 
 impl ActiveParses {
-    fn count(&mut self, base: &str, what: &MetadataKind) -> &mut usize {
-        let (roots, lists) = self.by_base.entry(base.to_owned()).or_default();
-        match what {
-            MetadataKind::Root(..) => roots,
-            MetadataKind::List(..) => lists,
+    fn counter_mut(&mut self, base: &str, kind: &MetadataKind) -> &mut usize {
+        let (top_levels, package_indexes) = self.by_base.entry(base.to_owned()).or_default();
+        match kind {
+            MetadataKind::TopLevel(..) => top_levels,
+            MetadataKind::PackageIndex(..) => package_indexes,
         }
     }
 }
@@ -75,29 +75,29 @@ impl Generations {
         object: ContentId,
         digest: Option<&Digest>,
     ) -> Option<ParseJob> {
-        let (base, what) = match root::locate(url) {
+        let (base, kind) = match root::locate_top_level(url) {
             Some(place) => {
-                let state = self.state();
-                let known = state.root(url).and_then(|root| root.generations.first());
-                if known.is_some_and(|known| known.object == object && known.is_complete()) {
+                let state = self.read_state();
+                let current = state.top_level(url).and_then(|top_level| top_level.generations.first());
+                if current.is_some_and(|current| current.object == object && current.is_complete()) {
                     return None;
                 }
-                (place.base, MetadataKind::Root(url.clone(), object))
+                (place.base, MetadataKind::TopLevel(url.clone(), object))
             }
             None => {
                 let (base, (name, family)) = self.record_index_location(url, digest)?;
-                if self.state().has_read(&name) {
+                if self.read_state().has_catalogue(&name) {
                     return None;
                 }
-                (base, MetadataKind::List(name, family))
+                (base, MetadataKind::PackageIndex(name, family))
             }
         };
         let mut in_progress = self.in_progress.write();
-        *in_progress.count(&base, &what) += 1;
-        if let MetadataKind::List(name, _) = &what {
+        *in_progress.counter_mut(&base, &kind) += 1;
+        if let MetadataKind::PackageIndex(name, _) = &kind {
             in_progress.indexes.push(name.clone());
         }
-        Some(ParseJob { generations: self.clone(), base, kind: what })
+        Some(ParseJob { generations: self.clone(), base, kind })
     }
 
     /// Checks whether the file at `url` is a known package index, and if so records its server as a mirror of that
@@ -113,67 +113,75 @@ impl Generations {
     /// Finds the package index with `digest` in a current generation of the repository that contains `url`. Also
     /// returns the repository's base URL.
     fn find_index_by_digest(&self, url: &Url, digest: &Digest) -> Option<(String, (Arc<str>, Family))> {
-        let state = self.state();
-        state.bases_of(url).find_map(|(place, roots)| {
-            let list = roots.values().find_map(|root| root.generations.first()?.list_of(digest))?;
-            Some((state.base_at(place).to_owned(), list))
+        let state = self.read_state();
+        state.bases_of(url).find_map(|(place, top_levels)| {
+            let package_index =
+                top_levels.values().find_map(|top_level| top_level.generations.first()?.index_name_for(digest))?;
+            Some((state.base_at(place).to_owned(), package_index))
         })
     }
 
     /// Records the location of `url` as a new mirror of the repository that lists a package index with `digest`.
     fn record_mirror(&self, url: &Url, digest: &Digest) -> Option<()> {
-        let (mirror, base) = self.state().detect_mirror(url, digest)?;
+        let (mirror, base) = self.read_state().detect_mirror(url, digest)?;
         tracing::info!(%mirror, %base, "found a mirror with the same package index");
-        self.state_mut().add_mirror(mirror, base);
+        self.write_state().add_mirror(mirror, base);
         self.epoch.fetch_add(1, Ordering::Release);
-        let mirrors = self.state().mirrors().clone();
+        let mirrors = self.read_state().mirrors().clone();
         if let Some(dir) = &self.dir {
-            dir.record_mirrors(&mirrors);
+            dir.save_mirrors(&mirrors);
         }
         Some(())
     }
 
     /// Checks, when cached top-level metadata is served, whether its parsed state has been lost. If so, returns a job
     /// that parses it again, as [`Self::on_metadata_cached`] does for a new file.
-    pub fn reparse_if_needed(self: &Arc<Self>, root: &Url, object: ContentId) -> Option<ParseJob> {
+    pub fn reparse_if_needed(self: &Arc<Self>, top_level: &Url, object: ContentId) -> Option<ParseJob> {
         let is_lost = {
-            let (state, place) = (self.state(), root::locate(root)?);
-            let known = state.root(root).and_then(|root| root.generations.first());
+            let (state, place) = (self.read_state(), root::locate_top_level(top_level)?);
+            let current = state.top_level(top_level).and_then(|top_level| top_level.generations.first());
             !self.in_progress.read().by_base.contains_key(&place.base)
                 && !state.is_unreadable(&object)
-                && known.is_none_or(|known| known.object == object && !known.is_complete())
+                && current.is_none_or(|current| current.object == object && !current.is_complete())
         };
-        if is_lost { self.on_metadata_cached(root, object, None) } else { None }
+        if is_lost { self.on_metadata_cached(top_level, object, None) } else { None }
     }
 
     /// Waits until no metadata is being parsed for the repository that contains `url`, or until the timeout expires.
     pub(super) async fn wait_for_parsing(&self, url: &Url) {
         let (mut read, since) = (self.read.subscribe(), Instant::now());
-        while let Some(timeout) = self.timeout(url)
+        while let Some(timeout) = self.parse_timeout(url)
             && let Ok(Ok(())) = tokio::time::timeout_at(since + timeout, read.changed()).await
         {}
     }
 
     /// Returns how long a request for `url` may wait for metadata that is being parsed, or `None` if it need not wait.
     /// Top-level metadata and its signature never wait, because no other file lists them.
-    pub(super) fn timeout(&self, url: &Url) -> Option<Duration> {
-        let (state, in_progress) = (self.state(), self.in_progress.read());
-        if in_progress.by_base.is_empty() || root::locate(url).is_some() || Signature::root_of(url).is_some() {
+    pub(super) fn parse_timeout(&self, url: &Url) -> Option<Duration> {
+        let (state, in_progress) = (self.read_state(), self.in_progress.read());
+        if in_progress.by_base.is_empty()
+            || root::locate_top_level(url).is_some()
+            || Signature::top_level_of(url).is_some()
+        {
             return None;
         }
-        let of_url = prefixes(url).filter_map(|place| in_progress.by_base.get(state.base_at(place)));
-        of_url.map(|(roots, _)| if *roots > 0 { ROOT_TIMEOUT } else { TIMEOUT }).max().or_else(|| {
-            let roots = state.bases_of(url).flat_map(|(_, roots)| roots.values());
-            let mut current = roots.filter_map(|root| root.generations.first());
-            let is_parsed =
-                |generation: &Generation| in_progress.indexes.iter().any(|name| generation.lists.contains(name));
-            current.any(is_parsed).then_some(TIMEOUT)
-        })
+        let of_url = url_prefixes(url).filter_map(|place| in_progress.by_base.get(state.base_at(place)));
+        of_url
+            .map(|(top_levels, _)| if *top_levels > 0 { TOP_LEVEL_PARSE_TIMEOUT } else { INDEX_PARSE_TIMEOUT })
+            .max()
+            .or_else(|| {
+                let top_levels = state.bases_of(url).flat_map(|(_, top_levels)| top_levels.values());
+                let mut current = top_levels.filter_map(|top_level| top_level.generations.first());
+                let is_parsed = |generation: &Generation| {
+                    in_progress.indexes.iter().any(|name| generation.package_indexes.contains(name))
+                };
+                current.any(is_parsed).then_some(INDEX_PARSE_TIMEOUT)
+            })
     }
 
     /// Adds a version of top-level metadata and attaches any of its catalogues that are already on disk. Returns all
     /// package indexes that it lists.
-    pub(super) fn use_root(
+    pub(super) fn use_top_level(
         &self,
         dir: Option<&MetadataDir>,
         url: &Url,
@@ -181,42 +189,47 @@ impl Generations {
         bytes: &[u8],
         since: Timestamp,
     ) -> io::Result<Vec<ListedFile>> {
-        let place = root::locate(url).ok_or(io::ErrorKind::InvalidInput)?;
-        let listing = root::read(place.kind, bytes)?;
-        let listed = listing.lists.iter().filter_map(|path| {
+        let place = root::locate_top_level(url).ok_or(io::ErrorKind::InvalidInput)?;
+        let listing = root::parse_top_level(place.kind, bytes)?;
+        let listed = listing.package_indexes.iter().filter_map(|path| {
             let url = Url::parse(&format!("{}{path}", place.dir)).ok()?;
             Some(ListedFile { url, checksum: listing.files.get(path)?.clone() })
         });
         let listed = listed.collect();
-        let own = listing.own.as_ref().map(list_name);
+        let own = listing.own_digest.as_ref().map(index_name);
         let mut generation = Generation {
             object,
             family: place.kind.family(),
             since,
             bytes: bytes.len() as u64,
-            lists: listing.digests().map(|digest| list_name(digest).into()).collect(),
+            package_indexes: listing.digests().map(|digest| index_name(digest).into()).collect(),
             listing,
             read: BTreeMap::new(),
             has_lost: false,
         };
         // If other top-level metadata lists the same index, any catalogue for it is already open.
         let unknown: Vec<Arc<str>> = {
-            let state = self.state();
-            let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_read(name);
-            generation.lists.iter().filter(|name| !state.names(name) || is_own(name)).cloned().collect()
+            let state = self.read_state();
+            let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_catalogue(name);
+            generation
+                .package_indexes
+                .iter()
+                .filter(|name| !state.references_index(name) || is_own(name))
+                .cloned()
+                .collect()
         };
         let mut opened = Vec::new();
         for name in unknown {
-            match dir.map(|dir| dir.list(&name)) {
-                Some(Ok(list)) => opened.push((name, list)),
+            match dir.map(|dir| dir.open_catalogue(&name)) {
+                Some(Ok(package_index)) => opened.push((name, package_index)),
                 Some(Err(error)) => generation.has_lost |= error.kind() != io::ErrorKind::NotFound,
                 None => {}
             }
         }
-        let mut state = self.state_mut();
-        state.add(url, place, generation);
+        let mut state = self.write_state();
+        state.add_generation(url, place, generation);
         for (name, catalogue) in opened {
-            state.attach(&name, &catalogue);
+            state.attach_catalogue(&name, &catalogue);
         }
         drop(state);
         self.epoch.fetch_add(1, Ordering::Release);
@@ -226,45 +239,45 @@ impl Generations {
     /// Builds the catalogue for top-level metadata that is itself the package index. This runs before the metadata is
     /// added, so that a malformed file is rejected. Returns the catalogue's temporary and final paths.
     fn read_own_index(&self, url: &Url, bytes: &[u8]) -> io::Result<Option<(PathBuf, PathBuf)>> {
-        let place = root::locate(url).ok_or(io::ErrorKind::InvalidInput)?;
-        let own = root::read(place.kind, bytes)?.own;
+        let place = root::locate_top_level(url).ok_or(io::ErrorKind::InvalidInput)?;
+        let own = root::parse_top_level(place.kind, bytes)?.own_digest;
         let (Some(digest), Some(family), Some(dir)) = (own, place.kind.family(), &self.dir) else {
             return Ok(None);
         };
-        let path = dir.list_path(&list_name(&digest));
-        Ok(Some((Catalogue::prepare(family, bytes, &path)?.0, path)))
+        let path = dir.catalogue_path(&index_name(&digest));
+        Ok(Some((Catalogue::write_temporary(family, bytes, &path)?.0, path)))
     }
 
     /// Detaches and deletes the damaged catalogues that belong to the top-level metadata at `url`.
     fn drop_damaged(&self, url: &Url) {
         let damaged: Vec<Arc<str>> = {
-            let state = self.state();
-            let generations = state.root(url).map(|root| &root.generations).into_iter().flatten();
+            let state = self.read_state();
+            let generations = state.top_level(url).map(|top_level| &top_level.generations).into_iter().flatten();
             let read = generations.flat_map(|generation| &generation.read);
             read.filter(|(_, list)| list.is_damaged()).map(|(name, _)| name.clone()).collect()
         };
         for name in &damaged {
             tracing::warn!(list = %name, "a package index is damaged; reloading it from the cache");
-            self.state_mut().detach(name);
+            self.write_state().detach_catalogue(name);
         }
         self.delete_unneeded();
     }
 
     fn delete_unneeded(&self) {
-        let unneeded = std::mem::take(&mut self.state_mut().unneeded);
+        let unneeded = std::mem::take(&mut self.write_state().unneeded);
         if let Some(dir) = &self.dir {
             dir.delete(&unneeded);
         }
     }
 
     /// Saves the generations of the top-level metadata at `url` and deletes files that are no longer needed.
-    fn record(&self, dir: &MetadataDir, url: &Url) {
+    fn save_record(&self, dir: &MetadataDir, url: &Url) {
         let (changed, count) = {
-            let mut state = self.state_mut();
+            let mut state = self.write_state();
             let has_forgotten = std::mem::take(&mut state.has_forgotten);
-            (state.record(url).filter(|_| !has_forgotten), state.count())
+            (state.record_for(url).filter(|_| !has_forgotten), state.top_level_count())
         };
-        dir.record(changed, count, || self.state().records());
+        dir.save_records(changed, count, || self.read_state().records());
         self.delete_unneeded();
     }
 }
@@ -276,14 +289,16 @@ impl ParseJob {
     /// # Errors
     /// Fails if the metadata is malformed or cannot be saved. The file is still served unchanged, but provides no
     /// checksums.
-    pub fn read(self, content: impl Read, now: Timestamp) -> io::Result<Vec<ListedFile>> {
+    pub fn run(self, content: impl Read, now: Timestamp) -> io::Result<Vec<ListedFile>> {
         match &self.kind {
-            MetadataKind::Root(url, object) => self.read_root(url, object, content, now),
-            MetadataKind::List(name, family) => self.read_list(name, *family, content).map(|()| Vec::new()),
+            MetadataKind::TopLevel(url, object) => self.parse_top_level(url, object, content, now),
+            MetadataKind::PackageIndex(name, family) => {
+                self.parse_package_index(name, *family, content).map(|()| Vec::new())
+            }
         }
     }
 
-    fn read_root(
+    fn parse_top_level(
         &self,
         url: &Url,
         object: &ContentId,
@@ -298,26 +313,26 @@ impl ParseJob {
         generations.drop_damaged(url);
         // If the new version cannot be parsed, also drop the previous versions, whose checksums are now outdated.
         let own = own.and_then(|own| own.map_or(Ok(()), |(new, path)| fs::rename(new, path)));
-        let listed = own.and_then(|()| generations.use_root(generations.dir.as_ref(), url, *object, &bytes, now));
+        let listed = own.and_then(|()| generations.use_top_level(generations.dir.as_ref(), url, *object, &bytes, now));
         let listed = listed.inspect_err(|_| {
-            generations.forget(url);
-            generations.state_mut().note_unreadable(*object);
+            generations.remove_top_level(url);
+            generations.write_state().mark_unreadable(*object);
         })?;
         if let Some(dir) = &generations.dir {
-            dir.save_root(object, &bytes)?;
-            generations.record(dir, url);
+            dir.save_top_level(object, &bytes)?;
+            generations.save_record(dir, url);
         }
         Ok(listed)
     }
 
-    fn read_list(&self, name: &Arc<str>, family: Family, content: impl Read) -> io::Result<()> {
+    fn parse_package_index(&self, name: &Arc<str>, family: Family, content: impl Read) -> io::Result<()> {
         let generations = &self.generations;
         let Some(dir) = &generations.dir else { return Ok(()) };
-        Catalogue::write(family, content, &dir.list_path(name))?;
-        let catalogue = dir.list(name)?;
-        if !generations.state_mut().attach(name, &catalogue) {
+        Catalogue::write(family, content, &dir.catalogue_path(name))?;
+        let catalogue = dir.open_catalogue(name)?;
+        if !generations.write_state().attach_catalogue(name, &catalogue) {
             // The generations that listed this index were dropped while it was being parsed.
-            dir.delete(&[super::storage::list_file(name)]);
+            dir.delete(&[super::storage::catalogue_file_name(name)]);
         }
         generations.epoch.fetch_add(1, Ordering::Release);
         Ok(())
@@ -327,11 +342,11 @@ impl ParseJob {
 impl Drop for ParseJob {
     fn drop(&mut self) {
         let mut in_progress = self.generations.in_progress.write();
-        *in_progress.count(&self.base, &self.kind) -= 1;
+        *in_progress.counter_mut(&self.base, &self.kind) -= 1;
         if in_progress.by_base.get(&self.base) == Some(&(0, 0)) {
             in_progress.by_base.remove(&self.base);
         }
-        if let MetadataKind::List(name, _) = &self.kind
+        if let MetadataKind::PackageIndex(name, _) = &self.kind
             && let Some(position) = in_progress.indexes.iter().position(|other| other == name)
         {
             in_progress.indexes.swap_remove(position);

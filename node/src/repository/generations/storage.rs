@@ -25,7 +25,7 @@ use crate::repository::catalogue::Catalogue;
 
 /// The saved state of one top-level metadata URL.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct GenerationRecord {
     pub(super) url: String,
     pub(super) asked_at: Timestamp,
     pub(super) generations: Vec<(ContentId, Timestamp)>,
@@ -40,86 +40,92 @@ pub(super) struct MetadataDir {
 
 impl MetadataDir {
     /// Opens or creates the directory and returns the records that a previous run saved there.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<Record>)> {
+    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<GenerationRecord>)> {
         fs::create_dir_all(path)?;
         let read = |name: &str| fs::read(path.join(name)).unwrap_or_default();
-        let mut records: Vec<Record> = postcard::from_bytes(&read("roots")).unwrap_or_default();
+        let mut records: Vec<GenerationRecord> = postcard::from_bytes(&read("roots")).unwrap_or_default();
         let log = read("roots.log");
         let mut rest = &log[..];
         // A crash may have left the last record incomplete.
-        while let Ok((record, after)) = postcard::take_from_bytes::<Record>(rest) {
+        while let Ok((record, after)) = postcard::take_from_bytes::<GenerationRecord>(rest) {
             records.push(record);
             rest = after;
         }
         // If a URL has several records, the last one wins.
-        let latest: BTreeMap<String, Record> = records.into_iter().map(|record| (record.url.clone(), record)).collect();
+        let latest: BTreeMap<String, GenerationRecord> =
+            records.into_iter().map(|record| (record.url.clone(), record)).collect();
         let dir = Self { path: path.to_owned(), logged: AtomicUsize::default() };
         Ok((dir, latest.into_values().collect()))
     }
 
     /// Appends `changed` to the log while the log is short, and otherwise rewrites all records. A failure is only
     /// logged, because the metadata can be parsed again.
-    pub(super) fn record(&self, changed: Option<Record>, count: usize, all: impl FnOnce() -> Vec<Record>) {
+    pub(super) fn save_records(
+        &self,
+        changed: Option<GenerationRecord>,
+        count: usize,
+        all: impl FnOnce() -> Vec<GenerationRecord>,
+    ) {
         let written = match changed.filter(|_| self.logged.load(Ordering::Relaxed) < count / 4 + 16) {
-            Some(record) => self.log(&record),
-            None => self.write("roots", &all()),
+            Some(record) => self.append_record(&record),
+            None => self.write_records("roots", &all()),
         };
         if let Err(error) = written {
             tracing::warn!(%error, "cannot save the repository state");
         }
     }
 
-    fn log(&self, record: &Record) -> io::Result<()> {
+    fn append_record(&self, record: &GenerationRecord) -> io::Result<()> {
         let bytes = postcard::to_allocvec(record).map_err(io::Error::other)?;
         self.logged.fetch_add(1, Ordering::Relaxed);
         fs::File::options().create(true).append(true).open(self.path.join("roots.log"))?.write_all(&bytes)
     }
 
-    fn write(&self, name: &str, records: &[Record]) -> io::Result<()> {
-        self.replace(name, &postcard::to_allocvec(records).map_err(io::Error::other)?)?;
+    fn write_records(&self, name: &str, records: &[GenerationRecord]) -> io::Result<()> {
+        self.replace_file(name, &postcard::to_allocvec(records).map_err(io::Error::other)?)?;
         self.logged.store(0, Ordering::Relaxed);
         self.delete(&["roots.log".to_owned()]);
         Ok(())
     }
 
-    fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+    fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let new = self.path.join(format!("{name}.new"));
         fs::write(&new, bytes)?;
         fs::rename(new, self.path.join(name))
     }
 
     /// Loads the saved mirrors as pairs of a mirror URL and the base URL of its repository.
-    pub(super) fn mirrors(&self) -> Vec<(String, String)> {
+    pub(super) fn load_mirrors(&self) -> Vec<(String, String)> {
         let text = fs::read_to_string(self.path.join("mirrors")).unwrap_or_default();
         text.lines().filter_map(|line| line.split_once(' ')).map(|(a, b)| (a.to_owned(), b.to_owned())).collect()
     }
 
-    pub(super) fn record_mirrors(&self, mirrors: &BTreeMap<String, String>) {
+    pub(super) fn save_mirrors(&self, mirrors: &BTreeMap<String, String>) {
         let text: String = mirrors.iter().map(|(mirror, base)| format!("{mirror} {base}\n")).collect();
-        if let Err(error) = self.replace("mirrors", text.as_bytes()) {
+        if let Err(error) = self.replace_file("mirrors", text.as_bytes()) {
             tracing::warn!(%error, "cannot save the mirror state");
         }
     }
 
     /// Loads a saved top-level metadata file. Returns `None` if it is missing or does not match its hash.
-    pub(super) fn root(&self, object: &ContentId) -> Option<Vec<u8>> {
-        let bytes = fs::read(self.path.join(root_file(object))).ok()?;
+    pub(super) fn load_top_level(&self, object: &ContentId) -> Option<Vec<u8>> {
+        let bytes = fs::read(self.path.join(top_level_file_name(object))).ok()?;
         (blake3::hash(&bytes).as_bytes() == object).then_some(bytes)
     }
 
-    pub(super) fn save_root(&self, object: &ContentId, bytes: &[u8]) -> io::Result<()> {
-        fs::write(self.path.join(root_file(object)), bytes)
+    pub(super) fn save_top_level(&self, object: &ContentId, bytes: &[u8]) -> io::Result<()> {
+        fs::write(self.path.join(top_level_file_name(object)), bytes)
     }
 
     /// Returns the path of the catalogue file for the package index `name`.
-    pub(super) fn list_path(&self, name: &str) -> PathBuf {
-        self.path.join(list_file(name))
+    pub(super) fn catalogue_path(&self, name: &str) -> PathBuf {
+        self.path.join(catalogue_file_name(name))
     }
 
     /// Opens the catalogue for the package index `name`. A corrupt file is deleted, so that it causes an error only
     /// once.
-    pub(super) fn list(&self, name: &str) -> io::Result<Arc<Catalogue>> {
-        let path = self.list_path(name);
+    pub(super) fn open_catalogue(&self, name: &str) -> io::Result<Arc<Catalogue>> {
+        let path = self.catalogue_path(name);
         let opened = Catalogue::open(&path).map(Arc::new);
         opened.inspect_err(|error| {
             if error.kind() != io::ErrorKind::NotFound {
@@ -135,7 +141,7 @@ impl MetadataDir {
 
     /// Deletes unused metadata files and temporary files left by a crash. No other thread may write to the directory
     /// meanwhile.
-    pub(super) fn sweep(&self, needed: &BTreeSet<String>) -> io::Result<()> {
+    pub(super) fn remove_unneeded(&self, needed: &BTreeSet<String>) -> io::Result<()> {
         for file in fs::read_dir(&self.path)?.flatten() {
             let name = file.file_name().to_string_lossy().into_owned();
             let is_kept = [".root", ".list"].iter().any(|ending| name.ends_with(ending));
@@ -147,10 +153,10 @@ impl MetadataDir {
     }
 }
 
-pub(super) fn list_file(name: &str) -> String {
+pub(super) fn catalogue_file_name(name: &str) -> String {
     format!("{name}.list")
 }
 
-pub(super) fn root_file(object: &ContentId) -> String {
+pub(super) fn top_level_file_name(object: &ContentId) -> String {
     format!("{}.root", blake3::Hash::from_bytes(*object).to_hex())
 }

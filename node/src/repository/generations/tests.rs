@@ -2,7 +2,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::parsing::TIMEOUT;
+use super::parsing::INDEX_PARSE_TIMEOUT;
 use super::*;
 use crate::content::{Algorithm, Digest};
 use crate::family::tar::tests::archive;
@@ -33,13 +33,13 @@ fn release(day: u8, packages: &str) -> String {
 }
 
 /// Simulates the download and parsing of a `Release` file and its `Packages` index.
-fn cache_metadata(generations: &Arc<Generations>, root: &str, release: &str, packages: &str) {
+fn cache_metadata(generations: &Arc<Generations>, top_level: &str, release: &str, packages: &str) {
     let object = *blake3::hash(release.as_bytes()).as_bytes();
-    let reading = generations.on_metadata_cached(&url(root), object, None).unwrap();
-    let listed = reading.read(release.as_bytes(), Timestamp(1)).unwrap();
-    let list = listed[0].url.clone();
-    if let Some(reading) = generations.on_metadata_cached(&list, [0; 32], Some(&sha256(packages.as_bytes()))) {
-        reading.read(packages.as_bytes(), Timestamp(1)).unwrap();
+    let reading = generations.on_metadata_cached(&url(top_level), object, None).unwrap();
+    let listed = reading.run(release.as_bytes(), Timestamp(1)).unwrap();
+    let package_index = listed[0].url.clone();
+    if let Some(reading) = generations.on_metadata_cached(&package_index, [0; 32], Some(&sha256(packages.as_bytes()))) {
+        reading.run(packages.as_bytes(), Timestamp(1)).unwrap();
     }
 }
 
@@ -49,7 +49,7 @@ fn checksum(generations: &Generations, at: &str) -> Option<u64> {
         .and_then(|checksum| checksum.size)
 }
 
-const ROOT: &str = "http://a.example.org/d/dists/s/InRelease";
+const RELEASE_URL: &str = "http://a.example.org/d/dists/s/InRelease";
 
 #[test]
 fn new_generation_provides_checksums_and_older_ones_are_retained() {
@@ -58,27 +58,31 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     let (first, second) = (packages(&[("a+b", 1), ("old", 2)]), packages(&[("a+b", 3)]));
     let (old, at) = ("http://a.example.org/d/pool/old_1.deb", "http://a.example.org/d/pool/a%2Bb_1.deb");
     assert_eq!(checksum(&generations, at), None);
-    cache_metadata(&generations, ROOT, &release(1, &first), &first);
+    cache_metadata(&generations, RELEASE_URL, &release(1, &first), &first);
     assert_eq!((checksum(&generations, at), checksum(&generations, old)), (Some(1), Some(2)));
     assert_eq!(checksum(&generations, "http://a.example.org/d/pool/a+b_1.deb?x"), None);
     assert_eq!(checksum(&generations, "http://a.example.org/pool/a+b_1.deb"), None);
-    let list = "http://a.example.org/d/dists/s/main/binary-amd64/Packages";
-    assert_eq!(checksum(&generations, list), Some(first.len() as u64));
+    let package_index = "http://a.example.org/d/dists/s/main/binary-amd64/Packages";
+    assert_eq!(checksum(&generations, package_index), Some(first.len() as u64));
 
     // The new `InRelease` has arrived but its package index has not, so packages have no expected checksum yet.
     let (epoch, next) = (generations.epoch(), release(2, &second));
     let object = *blake3::hash(next.as_bytes()).as_bytes();
-    let reading = generations.on_metadata_cached(&url(ROOT), object, None).unwrap();
-    assert!(generations.timeout(&url(at)).is_some() && generations.timeout(&url("http://b.example.org/d/x")).is_none());
-    reading.read(next.as_bytes(), Timestamp(2)).unwrap();
-    assert!(generations.timeout(&url(at)).is_none() && generations.epoch() > epoch);
-    assert_eq!((checksum(&generations, at), checksum(&generations, list)), (None, Some(second.len() as u64)));
-    assert!(generations.on_metadata_cached(&url(ROOT), object, None).is_none(), "it is known");
+    let reading = generations.on_metadata_cached(&url(RELEASE_URL), object, None).unwrap();
+    assert!(
+        generations.parse_timeout(&url(at)).is_some()
+            && generations.parse_timeout(&url("http://b.example.org/d/x")).is_none()
+    );
+    reading.run(next.as_bytes(), Timestamp(2)).unwrap();
+    assert!(generations.parse_timeout(&url(at)).is_none() && generations.epoch() > epoch);
+    assert_eq!((checksum(&generations, at), checksum(&generations, package_index)), (None, Some(second.len() as u64)));
+    assert!(generations.on_metadata_cached(&url(RELEASE_URL), object, None).is_none(), "it is known");
     cache_metadata(&generations, "http://a.example.org/d/dists/s/Release", &next, &second);
     assert_eq!((checksum(&generations, at), checksum(&generations, old)), (Some(3), None));
-    let served_root = *blake3::hash(release(1, &first).as_bytes()).as_bytes();
-    let list_url = url(list);
-    let of_client = generations.expected_checksum(&list_url, |root| (*root == url(ROOT)).then_some(served_root));
+    let served_top_level = *blake3::hash(release(1, &first).as_bytes()).as_bytes();
+    let list_url = url(package_index);
+    let of_client = generations
+        .expected_checksum(&list_url, |top_level| (*top_level == url(RELEASE_URL)).then_some(served_top_level));
     let of_client = futures_util::FutureExt::now_or_never(of_client).unwrap();
     assert_eq!(
         of_client.and_then(|promise| promise.size),
@@ -86,12 +90,12 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
         "who has the first still gets its list"
     );
     assert!(generations.is_listed(&url(old)) && !generations.is_listed(&url("http://a.example.org/d/pool/x.deb")));
-    assert!(generations.varies(&url(at)) && !generations.varies(&url(old)));
+    assert!(generations.has_conflicting_checksums(&url(at)) && !generations.has_conflicting_checksums(&url(old)));
 
     // The state survives a restart.
     let on_disk: u64 = fs::read_dir(dir.path()).unwrap().flatten().map(|file| file.metadata().unwrap().len()).sum();
     let index: u64 = ["roots", "roots.log"].iter().map(|name| fs::metadata(dir.path().join(name)).unwrap().len()).sum();
-    assert_eq!(generations.bytes() + index, on_disk);
+    assert_eq!(generations.size_bytes() + index, on_disk);
     let status = generations.status();
     let again = Generations::open(dir.path()).unwrap();
     assert_eq!((checksum(&again, at), again.is_listed(&url(old))), (Some(3), true));
@@ -102,11 +106,11 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
 #[test]
 fn corrupt_state_is_rebuilt_from_cached_metadata() {
     let dir = tempfile::tempdir().unwrap();
-    let list = packages(&[("a", 7)]);
-    let text = release(1, &list);
-    let (root, object) = (url(ROOT), *blake3::hash(text.as_bytes()).as_bytes());
+    let package_index = packages(&[("a", 7)]);
+    let text = release(1, &package_index);
+    let (top_level, object) = (url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes());
     let at = "http://a.example.org/d/pool/a_1.deb";
-    cache_metadata(&Arc::new(Generations::open(dir.path()).unwrap()), ROOT, &text, &list);
+    cache_metadata(&Arc::new(Generations::open(dir.path()).unwrap()), RELEASE_URL, &text, &package_index);
     let files = |part: &str| {
         let all = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap());
         all.filter(|file| file.file_name().to_string_lossy().contains(part)).map(|file| file.path()).collect::<Vec<_>>()
@@ -121,26 +125,26 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
         let generations = Arc::new(Generations::open(dir.path()).unwrap());
         assert_eq!(checksum(&generations, at), None, "{damaged}");
         if damaged == ".list" {
-            assert!(generations.reparse_if_needed(&root, [9; 32]).is_none(), "another is current");
+            assert!(generations.reparse_if_needed(&top_level, [9; 32]).is_none(), "another is current");
         }
-        let reading = generations.reparse_if_needed(&root, object).unwrap();
-        assert!(generations.reparse_if_needed(&root, object).is_none(), "it is being read");
-        let listed = reading.read(text.as_bytes(), Timestamp(2)).unwrap();
+        let reading = generations.reparse_if_needed(&top_level, object).unwrap();
+        assert!(generations.reparse_if_needed(&top_level, object).is_none(), "it is being read");
+        let listed = reading.run(text.as_bytes(), Timestamp(2)).unwrap();
         let digest = Some(&listed[0].checksum.digest);
         if let Some(reading) = generations.on_metadata_cached(&listed[0].url, [0; 32], digest) {
-            reading.read(list.as_bytes(), Timestamp(2)).unwrap();
+            reading.run(package_index.as_bytes(), Timestamp(2)).unwrap();
         }
         assert_eq!(checksum(&generations, at), Some(7), "{damaged}");
-        assert!(generations.reparse_if_needed(&root, object).is_none(), "it is whole again");
+        assert!(generations.reparse_if_needed(&top_level, object).is_none(), "it is whole again");
     }
     // The catalogue is damaged while in use, and the index is not supplied again. Only one rebuild is attempted.
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     fs::File::options().write(true).open(&files(".list")[0]).unwrap().set_len(0).unwrap();
     assert_eq!(checksum(&generations, at), None);
-    generations.reparse_if_needed(&root, object).unwrap().read(text.as_bytes(), Timestamp(3)).unwrap();
-    assert!(generations.reparse_if_needed(&root, object).is_none() && files(".list").is_empty());
+    generations.reparse_if_needed(&top_level, object).unwrap().run(text.as_bytes(), Timestamp(3)).unwrap();
+    assert!(generations.reparse_if_needed(&top_level, object).is_none() && files(".list").is_empty());
     let none = url("http://b.example.org/x.db");
-    assert!(generations.reparse_if_needed(&none, [1; 32]).unwrap().read(&b"something else"[..], Timestamp(1)).is_err());
+    assert!(generations.reparse_if_needed(&none, [1; 32]).unwrap().run(&b"something else"[..], Timestamp(1)).is_err());
     assert!(generations.reparse_if_needed(&none, [1; 32]).is_none(), "it will never be one");
 }
 
@@ -156,13 +160,13 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
     let (apkindex, apk) =
         (url("http://a.example.org/v3/main/APKINDEX.tar.gz"), url("http://a.example.org/v3/main/b-1.apk"));
     let object = |archive: &[u8]| *blake3::hash(archive).as_bytes();
-    for (root, name, text) in
+    for (top_level, name, text) in
         [(&database, "a-1/desc", desc(7)), (&apkindex, "APKINDEX", index), (&database, "a-1/desc", desc(8))]
     {
         let archive = archive(&[(name, &text)]);
-        let reading = generations.on_metadata_cached(root, object(&archive), None).unwrap();
-        assert_eq!(reading.read(&archive[..], Timestamp(1)).unwrap(), []);
-        assert!(generations.on_metadata_cached(root, object(&archive), None).is_none(), "it is known");
+        let reading = generations.on_metadata_cached(top_level, object(&archive), None).unwrap();
+        assert_eq!(reading.run(&archive[..], Timestamp(1)).unwrap(), []);
+        assert!(generations.on_metadata_cached(top_level, object(&archive), None).is_none(), "it is known");
     }
     let again = Generations::open(dir.path()).unwrap();
     for generations in [&*generations, &again] {
@@ -170,7 +174,7 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
         assert_eq!((checksum(generations, apk.as_str()), generations.is_listed(&apk)), (None, true));
     }
     let reading = generations.on_metadata_cached(&url("http://b.example.org/x.db"), [1; 32], None).unwrap();
-    assert!(reading.read(&b"something else"[..], Timestamp(1)).is_err());
+    assert!(reading.run(&b"something else"[..], Timestamp(1)).is_err());
     assert_eq!(generations.status().len(), 2);
 }
 
@@ -179,44 +183,49 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let (same, other) = (packages(&[("p+p", 1)]), packages(&[("p+p", 2)]));
-    cache_metadata(&generations, ROOT, &release(1, &same), &same);
+    cache_metadata(&generations, RELEASE_URL, &release(1, &same), &same);
     cache_metadata(&generations, "https://b.example.org/x/y/dists/t/InRelease", &release(2, &same), &same);
     cache_metadata(&generations, "http://c.example.org/dists/s/InRelease", &release(3, &other), &other);
     let at = url("http://a.example.org/d/pool/p%2Bp_1.deb");
     assert_eq!(generations.mirrors(&at), [url("https://b.example.org/x/y/pool/p%2Bp_1.deb")]);
     assert_eq!(generations.mirrors(&url("http://a.example.org/d/pool/none.deb")), []);
-    let lists =
+    let package_indexes =
         fs::read_dir(dir.path()).unwrap().flatten().filter(|f| f.path().extension().is_some_and(|e| e == "list"));
-    assert_eq!(lists.count(), 2, "what two have in common is kept once");
+    assert_eq!(package_indexes.count(), 2, "what two have in common is kept once");
 }
 
 #[test]
 fn malformed_metadata_provides_no_checksums() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let reading = generations.on_metadata_cached(&url(ROOT), [1; 32], None).unwrap();
-    assert!(reading.read(&b"<html>"[..], Timestamp(1)).is_err());
-    let list = packages(&[("a", 1)]);
-    cache_metadata(&generations, ROOT, &release(1, &list), &list);
+    let reading = generations.on_metadata_cached(&url(RELEASE_URL), [1; 32], None).unwrap();
+    assert!(reading.run(&b"<html>"[..], Timestamp(1)).is_err());
+    let package_index = packages(&[("a", 1)]);
+    cache_metadata(&generations, RELEASE_URL, &release(1, &package_index), &package_index);
     let next = release(2, "torn");
     let object = *blake3::hash(next.as_bytes()).as_bytes();
-    let listed =
-        generations.on_metadata_cached(&url(ROOT), object, None).unwrap().read(next.as_bytes(), Timestamp(1)).unwrap();
+    let listed = generations
+        .on_metadata_cached(&url(RELEASE_URL), object, None)
+        .unwrap()
+        .run(next.as_bytes(), Timestamp(1))
+        .unwrap();
     let reading = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(b"torn"))).unwrap();
-    assert!(reading.read(&b"torn"[..], Timestamp(1)).is_err());
+    assert!(reading.run(&b"torn"[..], Timestamp(1)).is_err());
     assert_eq!(checksum(&generations, "http://a.example.org/d/pool/a_1.deb"), None);
-    assert!(generations.timeout(&url("http://a.example.org/d/pool/a_1.deb")).is_none());
+    assert!(generations.parse_timeout(&url("http://a.example.org/d/pool/a_1.deb")).is_none());
 }
 
 #[tokio::test]
 async fn top_level_metadata_requests_do_not_wait_for_parsing() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let list = packages(&[("a", 1)]);
-    let text = release(1, &list);
-    let root = generations.on_metadata_cached(&url(ROOT), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
-    let listed = root.read(text.as_bytes(), Timestamp(1)).unwrap();
-    let _reading = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(list.as_bytes()))).unwrap();
+    let package_index = packages(&[("a", 1)]);
+    let text = release(1, &package_index);
+    let top_level =
+        generations.on_metadata_cached(&url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
+    let listed = top_level.run(text.as_bytes(), Timestamp(1)).unwrap();
+    let _reading =
+        generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes()))).unwrap();
     let dists = "http://a.example.org/d/dists/s";
     let now = |at: &str| futures_util::FutureExt::now_or_never(generations.expected_checksum(&url(at), |_| None));
     for name in ["InRelease", "Release", "Release.gpg"] {
@@ -230,12 +239,12 @@ fn parsing_an_index_does_not_block_other_repositories() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let index = archive(&[("APKINDEX", "P:b\nV:1\nS:1\n")]);
-    let root = url("http://a.example.org/v3/main/APKINDEX.tar.gz");
-    let reading = generations.on_metadata_cached(&root, *blake3::hash(&index).as_bytes(), None).unwrap();
+    let top_level = url("http://a.example.org/v3/main/APKINDEX.tar.gz");
+    let reading = generations.on_metadata_cached(&top_level, *blake3::hash(&index).as_bytes(), None).unwrap();
     // Hold the lock as if another repository were being added. The slow parsing must proceed without that lock.
     let other = generations.writing.lock();
     std::thread::scope(|scope| {
-        let read = scope.spawn(|| reading.read(&index[..], Timestamp(1)));
+        let read = scope.spawn(|| reading.run(&index[..], Timestamp(1)));
         let is_done = (0..10_000).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
             fs::read_dir(dir.path()).unwrap().any(|file| file.unwrap().metadata().unwrap().len() > 48)
@@ -251,17 +260,19 @@ fn parsing_an_index_does_not_block_other_repositories() {
 async fn requests_wait_briefly_for_index_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let list = packages(&[("a", 7)]);
+    let package_index = packages(&[("a", 7)]);
     let first = packages(&[("b", 1)]);
-    cache_metadata(&generations, ROOT, &release(1, &first), &first);
-    let text = release(2, &list);
-    let root = generations.on_metadata_cached(&url(ROOT), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
-    let listed = root.read(text.as_bytes(), Timestamp(1)).unwrap();
-    let reading = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(list.as_bytes()))).unwrap();
+    cache_metadata(&generations, RELEASE_URL, &release(1, &first), &first);
+    let text = release(2, &package_index);
+    let top_level =
+        generations.on_metadata_cached(&url(RELEASE_URL), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
+    let listed = top_level.run(text.as_bytes(), Timestamp(1)).unwrap();
+    let reading =
+        generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes()))).unwrap();
     let at = url("http://a.example.org/d/pool/a_1.deb");
     assert_eq!(generations.expected_checksum(&at, |_| None).await, None, "it takes too long");
     let waiting = generations.expected_checksum(&at, |_| None);
-    let read = async { reading.read(list.as_bytes(), Timestamp(1)).unwrap() };
+    let read = async { reading.run(package_index.as_bytes(), Timestamp(1)).unwrap() };
     let (checksum, _) = futures_util::future::join(waiting, read).await;
     assert_eq!(checksum.unwrap().size, Some(7));
 }
@@ -272,14 +283,14 @@ async fn requests_wait_for_an_index_that_came_from_another_mirror() {
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let index = packages(&[("a", 7)]);
     let text = release(1, &index);
-    let [listed, _] = [ROOT, "http://b.example.org/d/dists/s/InRelease"].map(|at| {
+    let [listed, _] = [RELEASE_URL, "http://b.example.org/d/dists/s/InRelease"].map(|at| {
         let job = generations.on_metadata_cached(&url(at), *blake3::hash(text.as_bytes()).as_bytes(), None).unwrap();
-        job.read(text.as_bytes(), Timestamp(1)).unwrap()
+        job.run(text.as_bytes(), Timestamp(1)).unwrap()
     });
     let job = generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(index.as_bytes()))).unwrap();
     let at_other_mirror = url("http://b.example.org/d/pool/a_1.deb");
     let waiting = generations.expected_checksum(&at_other_mirror, |_| None);
-    let parse = async { job.read(index.as_bytes(), Timestamp(1)).unwrap() };
+    let parse = async { job.run(index.as_bytes(), Timestamp(1)).unwrap() };
     let (checksum, _) = futures_util::future::join(waiting, parse).await;
     assert_eq!(checksum.unwrap().size, Some(7));
 }
@@ -289,15 +300,15 @@ async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let (first, second) = (packages(&[("a", 1)]), packages(&[("a", 2), ("b", 3)]));
-    cache_metadata(&generations, ROOT, &release(1, &first), &first);
+    cache_metadata(&generations, RELEASE_URL, &release(1, &first), &first);
     let text = release(2, &second);
     let object = *blake3::hash(text.as_bytes()).as_bytes();
-    let reading = generations.on_metadata_cached(&url(ROOT), object, None).unwrap();
-    let list = url("http://a.example.org/d/dists/s/main/binary-amd64/Packages");
-    let of_client = generations.expected_checksum(&list, |_| Some(object));
+    let reading = generations.on_metadata_cached(&url(RELEASE_URL), object, None).unwrap();
+    let package_index = url("http://a.example.org/d/dists/s/main/binary-amd64/Packages");
+    let of_client = generations.expected_checksum(&package_index, |_| Some(object));
     let read = async {
-        tokio::time::sleep(2 * TIMEOUT).await;
-        reading.read(text.as_bytes(), Timestamp(2)).unwrap()
+        tokio::time::sleep(2 * INDEX_PARSE_TIMEOUT).await;
+        reading.run(text.as_bytes(), Timestamp(2)).unwrap()
     };
     let (checksum, _) = futures_util::future::join(of_client, read).await;
     assert_eq!(checksum.unwrap().size, Some(second.len() as u64), "who has the second gets its list");
@@ -307,18 +318,18 @@ async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
 fn mirror_is_recognised_by_its_package_index() {
     let dir = tempfile::tempdir().unwrap();
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
-    let list = packages(&[("a", 7)]);
-    cache_metadata(&generations, ROOT, &release(1, &list), &list);
-    let (digest, at) = (sha256(list.as_bytes()), "http://b.example.org/x/pool/a_1.deb");
+    let package_index = packages(&[("a", 7)]);
+    cache_metadata(&generations, RELEASE_URL, &release(1, &package_index), &package_index);
+    let (digest, at) = (sha256(package_index.as_bytes()), "http://b.example.org/x/pool/a_1.deb");
     let arrived = |from: &str| generations.on_metadata_cached(&url(from), [0; 32], Some(&digest)).is_some();
     // An index at a different path than the one in `InRelease` does not identify a mirror.
     assert!(!arrived("http://b.example.org/x/Packages") && checksum(&generations, at).is_none());
     assert!(!arrived("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "it has been read");
-    assert_eq!((checksum(&generations, at), generations.root_of(&url(at))), (Some(7), Some(url(ROOT))));
+    assert_eq!((checksum(&generations, at), generations.top_level_of(&url(at))), (Some(7), Some(url(RELEASE_URL))));
     let first = url("http://a.example.org/d/pool/a_1.deb");
     assert_eq!((generations.mirrors(&first), generations.mirrors(&url(at))), (vec![url(at)], vec![first]));
     assert_eq!(checksum(&Generations::open(dir.path()).unwrap(), at), Some(7), "after a restart, too");
-    generations.forget(&url(ROOT));
+    generations.remove_top_level(&url(RELEASE_URL));
     assert_eq!(checksum(&generations, at), None);
 }
 
@@ -328,22 +339,24 @@ fn too_many_repositories_evict_the_least_used_and_their_files() {
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
     let at = |n: usize| url(&format!("http://example.org/{n}/InRelease"));
     let text = |n: usize| format!("Suite: {n}\nSHA256:\n {n:064x} 5 Packages\n");
-    for n in 0..=ROOTS_MAX {
+    for n in 0..=TOP_LEVEL_FILES_MAX {
         let bytes = text(n);
         let object = *blake3::hash(bytes.as_bytes()).as_bytes();
         generations
             .on_metadata_cached(&at(n), object, None)
             .unwrap()
-            .read(bytes.as_bytes(), Timestamp(n as u64))
+            .run(bytes.as_bytes(), Timestamp(n as u64))
             .unwrap();
         // Keep the first repository in use so that it is not evicted.
         generations.record_request(&at(0), Timestamp(n as u64));
     }
-    let known = |generations: &Generations| [0, 1, ROOTS_MAX / 2, ROOTS_MAX].map(|n| generations.knows(&at(n)));
+    let known = |generations: &Generations| {
+        [0, 1, TOP_LEVEL_FILES_MAX / 2, TOP_LEVEL_FILES_MAX].map(|n| generations.has_top_level(&at(n)))
+    };
     assert_eq!(known(&generations), [true, false, true, true]);
-    let roots = fs::read_dir(dir.path())
+    let top_levels = fs::read_dir(dir.path())
         .unwrap()
         .filter(|file| file.as_ref().unwrap().path().extension().is_some_and(|it| it == "root"));
-    assert_eq!(roots.count(), generations.status().len());
+    assert_eq!(top_levels.count(), generations.status().len());
     assert_eq!(known(&Generations::open(dir.path()).unwrap()), [true, false, true, true]);
 }

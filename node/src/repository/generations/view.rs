@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::state::{Generation, Root, list_name};
+use super::state::{Generation, TopLevelMetadata, index_name};
 use super::{ContentId, Generations, ListedFile};
 use crate::content::Url;
 use crate::family::package_name;
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 use crate::repository::catalogue::Catalogue;
-use crate::repository::root::{self, RootKind};
+use crate::repository::root::{self, TopLevelKind};
 
 /// A view of one top-level metadata file and the package indexes of its generations.
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ pub struct RepositoryView {
     /// When a client last requested the top-level metadata.
     pub requested_at: Timestamp,
     /// The parsed package indexes of the current generation.
-    pub lists: Vec<Arc<Catalogue>>,
+    pub catalogues: Vec<Arc<Catalogue>>,
     /// The package indexes of the oldest earlier generation that has any parsed. Empty if there is no such generation.
     pub earlier: Vec<Arc<Catalogue>>,
     /// Package indexes of the current generation that have not been parsed yet, although an earlier version of them
@@ -37,7 +37,7 @@ pub struct RepositoryView {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileListing {
     /// The URL of the top-level metadata that lists the file.
-    pub root: Url,
+    pub top_level: Url,
     pub is_current: bool,
     pub checksum: Option<ExpectedChecksum>,
 }
@@ -45,32 +45,34 @@ pub struct FileListing {
 impl Generations {
     /// Returns the information about `url` from the newest generation that lists it.
     pub fn file_listing(&self, url: &Url) -> Option<FileListing> {
-        self.find(url, |root_url, root, rest| {
-            let mut naming = root.generations.iter().enumerate().filter(|(_, it)| it.names(root, rest));
+        self.find(url, |top_level_url, top_level, rest| {
+            let mut naming = top_level.generations.iter().enumerate().filter(|(_, it)| it.lists_file(top_level, rest));
             let (age, generation) = naming.next()?;
             Some(FileListing {
-                root: root_url.clone(),
+                top_level: top_level_url.clone(),
                 is_current: age == 0,
-                checksum: generation.checksum(root, rest),
+                checksum: generation.checksum(top_level, rest),
             })
         })
     }
 
     /// Returns a view of every known top-level metadata file.
     pub fn views(&self) -> Vec<RepositoryView> {
-        let state = self.state();
-        let views = state.roots().filter_map(|(base, url, root)| {
-            let current = root.generations.first()?;
-            let earlier = root.generations[1..].iter().rfind(|generation| !generation.read.is_empty());
+        let state = self.read_state();
+        let views = state.top_levels().filter_map(|(base, url, top_level)| {
+            let current = top_level.generations.first()?;
+            let earlier = top_level.generations[1..].iter().rfind(|generation| !generation.read.is_empty());
             Some(RepositoryView {
                 url: url.clone(),
                 base: base.to_owned(),
-                requested_at: Timestamp(root.requested_at.load(Ordering::Relaxed)),
-                lists: current.read.values().cloned().collect(),
+                requested_at: Timestamp(top_level.requested_at.load(Ordering::Relaxed)),
+                catalogues: current.read.values().cloned().collect(),
                 earlier: earlier.map(|generation| generation.read.values().cloned().collect()).unwrap_or_default(),
-                missing: root.missing_indexes(current),
-                images: match root::locate(url) {
-                    Some(place) if place.kind == RootKind::Tree => root.listed(current.listing.files.keys()),
+                missing: top_level.missing_indexes(current),
+                images: match root::locate_top_level(url) {
+                    Some(place) if place.kind == TopLevelKind::Tree => {
+                        top_level.listed_files(current.listing.files.keys())
+                    }
                     _ => Vec::new(),
                 },
             })
@@ -78,23 +80,24 @@ impl Generations {
         views.collect()
     }
 
-    /// Returns the package indexes of the current generation of `root`, but only if none of them has been parsed yet.
-    pub fn unread(&self, root: &Url) -> Vec<ListedFile> {
-        let state = self.state();
-        let Some(root) = state.root(root) else { return Vec::new() };
-        let current = root.generations.first().filter(|current| current.read.is_empty());
-        current.map(|current| root.listed(current.listing.lists.iter())).unwrap_or_default()
+    /// Returns the package indexes of the current generation of `top_level`, but only if none of them has been parsed
+    /// yet.
+    pub fn unparsed_indexes(&self, top_level: &Url) -> Vec<ListedFile> {
+        let state = self.read_state();
+        let Some(top_level) = state.top_level(top_level) else { return Vec::new() };
+        let current = top_level.generations.first().filter(|current| current.read.is_empty());
+        current.map(|current| top_level.listed_files(current.listing.package_indexes.iter())).unwrap_or_default()
     }
 
-    /// Returns the hash of the current version of the top-level metadata at `root`.
-    pub fn current_root(&self, root: &Url) -> Option<ContentId> {
-        Some(self.state().root(root)?.generations.first()?.object)
+    /// Returns the hash of the current version of the top-level metadata at `top_level`.
+    pub fn current_top_level(&self, top_level: &Url) -> Option<ContentId> {
+        Some(self.read_state().top_level(top_level)?.generations.first()?.object)
     }
 
-    /// Records that a client requested the top-level metadata at `root`.
-    pub fn record_request(&self, root: &Url, now: Timestamp) {
-        if let Some(root) = self.state().root(root) {
-            root.requested_at.store(now.0, Ordering::Relaxed);
+    /// Records that a client requested the top-level metadata at `top_level`.
+    pub fn record_request(&self, top_level: &Url, now: Timestamp) {
+        if let Some(top_level) = self.read_state().top_level(top_level) {
+            top_level.requested_at.store(now.0, Ordering::Relaxed);
         }
     }
 
@@ -104,17 +107,17 @@ impl Generations {
     pub fn is_superseded(&self, url: &Url) -> bool {
         let Some(called) = package_name(url).filter(|_| !self.is_listed(url)) else { return false };
         let arch = called.rsplit_once(':').map_or("", |(_, arch)| arch);
-        let is_for = |root: &Root| {
-            let current = root.generations.first()?;
-            current.read.values().any(|list| list.arches().contains_key(arch)).then_some(())
+        let is_for = |top_level: &TopLevelMetadata| {
+            let current = top_level.generations.first()?;
+            current.read.values().any(|package_index| package_index.arches().contains_key(arch)).then_some(())
         };
-        self.find(url, |_, root, _| is_for(root)).is_some()
+        self.find(url, |_, top_level, _| is_for(top_level)).is_some()
     }
 }
 
-impl Root {
+impl TopLevelMetadata {
     /// Returns the URLs and expected checksums of `paths` in the current generation. Unlisted paths are skipped.
-    fn listed<'p>(&self, paths: impl Iterator<Item = &'p String>) -> Vec<ListedFile> {
+    fn listed_files<'p>(&self, paths: impl Iterator<Item = &'p String>) -> Vec<ListedFile> {
         let listed = |path: &String| {
             let checksum = self.generations.first()?.listing.files.get(path)?.clone();
             Some(ListedFile { url: Url::parse(&format!("{}{path}", self.dir)).ok()?, checksum })
@@ -126,12 +129,12 @@ impl Root {
         let mut lacking: BTreeMap<&str, ListedFile> = BTreeMap::new();
         for earlier in &self.generations[1..] {
             for (path, checksum) in &earlier.listing.files {
-                if !earlier.read.contains_key(&*list_name(&checksum.digest)) {
+                if !earlier.read.contains_key(&*index_name(&checksum.digest)) {
                     continue;
                 }
-                let Some(next) = current.listing.counterpart(&earlier.listing, path) else { continue };
+                let Some(next) = current.listing.counterpart_path(&earlier.listing, path) else { continue };
                 let Some(promised) = current.listing.files.get(next) else { continue };
-                let is_read = current.read.contains_key(&*list_name(&promised.digest));
+                let is_read = current.read.contains_key(&*index_name(&promised.digest));
                 if let (false, Ok(url)) = (is_read, Url::parse(&format!("{}{next}", self.dir))) {
                     lacking.insert(next, ListedFile { url, checksum: promised.clone() });
                 }

@@ -11,7 +11,7 @@ const SHA: &str = "ed7002b439e9ac845f22357d822bac1444730fbdb6016d3ec9432297b9ec9
 
 /// The supported package index formats.
 #[derive(Debug, Clone, Copy)]
-enum Form {
+enum IndexFormat {
     Primary,
     Packages,
     Sources,
@@ -19,17 +19,18 @@ enum Form {
     Apkindex,
 }
 
-const FORMS: [Form; 5] = [Form::Primary, Form::Packages, Form::Sources, Form::Database, Form::Apkindex];
+const INDEX_FORMATS: [IndexFormat; 5] =
+    [IndexFormat::Primary, IndexFormat::Packages, IndexFormat::Sources, IndexFormat::Database, IndexFormat::Apkindex];
 
-fn listed(form: Form, bytes: &[u8]) -> io::Result<Vec<Package>> {
+fn parse_packages(form: IndexFormat, bytes: &[u8]) -> io::Result<Vec<Package>> {
     let family = match form {
-        Form::Primary => Family::Rpm,
-        Form::Packages | Form::Sources => Family::Deb,
-        Form::Database => Family::Arch,
-        Form::Apkindex => Family::Alpine,
+        IndexFormat::Primary => Family::Rpm,
+        IndexFormat::Packages | IndexFormat::Sources => Family::Deb,
+        IndexFormat::Database => Family::Arch,
+        IndexFormat::Apkindex => Family::Alpine,
     };
     let mut packages = Vec::new();
-    read(family.metadata().unwrap(), bytes, |package| {
+    read_package_index(family.metadata().unwrap(), bytes, |package| {
         packages.push(package);
         Ok(())
     })?;
@@ -37,9 +38,9 @@ fn listed(form: Form, bytes: &[u8]) -> io::Result<Vec<Package>> {
 }
 
 /// Returns a realistic package index that includes the awkward cases of its format.
-fn valid_index(form: Form) -> Vec<u8> {
+fn valid_index(form: IndexFormat) -> Vec<u8> {
     let text = match form {
-        Form::Primary => {
+        IndexFormat::Primary => {
             return format!(
                 r#"<?xml version="1.0" encoding="UTF-8"?>
 <!-- made by hand -->
@@ -57,21 +58,21 @@ more</description><packager/><url>http://example.org/?a&amp;b</url><time file="1
             )
             .into_bytes();
         }
-        Form::Packages => format!(
+        IndexFormat::Packages => format!(
             "Package: a\r\nVersion: 1:1.0~rc1-1\r\nArchitecture: amd64\r\nDepends: b (>= 1) | c,\r\n d:any\r\nDescription: a\r\n long\r\n .\r\n\
              Filename: pool/a.deb\r\nSize: 12\r\nSHA256: {SHA}\r\n\r\n# a comment\nPackage: b\nSize: 1\n"
         ),
-        Form::Sources => format!(
+        IndexFormat::Sources => format!(
             "Package: a\nDirectory: pool\nVersion: 1\nChecksums-Sha256:\n {SHA} 1 a.dsc\n {SHA}  22 a.tar.xz\nFiles:\n {} 1 a.dsc\n",
             "0".repeat(32)
         ),
-        Form::Database => {
+        IndexFormat::Database => {
             let desc = format!(
                 "%FILENAME%\na.pkg.tar.zst\n\n%NAME%\na\n\n%VERSION%\n1:1-1\n\n%CSIZE%\n5\n\n%SHA256SUM%\n{SHA}\n\n%DEPENDS%\nb>=1\n"
             );
             return archive(&[("a-1/desc", &desc), ("a-1/files", "x"), ("b-1/desc", "%NAME%\nb\n")]);
         }
-        Form::Apkindex => {
+        IndexFormat::Apkindex => {
             let index = "C:Q1abc=\nP:a\nV:1.0_rc1-r0\nA:x86_64\nS:5\nD:so:b.so.1 !c\np:cmd:a=1\n\nP:b\nV:1\nS:1\n\n";
             return archive(&[(".SIGN.RSA.x", "s"), ("DESCRIPTION", "d"), ("APKINDEX", index)]);
         }
@@ -80,7 +81,7 @@ more</description><packager/><url>http://example.org/?a&amp;b</url><time file="1
 }
 
 /// Checks that parsed packages have fields of bounded length and safe relative paths.
-fn check(packages: &[Package]) -> Result<(), TestCaseError> {
+fn check_packages(packages: &[Package]) -> Result<(), TestCaseError> {
     for package in packages {
         let Package { path, name, version, arch, .. } = package;
         prop_assert!([path, name, version, arch].iter().all(|value| value.len() <= VALUE_MAX));
@@ -91,13 +92,14 @@ fn check(packages: &[Package]) -> Result<(), TestCaseError> {
 
 #[test]
 fn realistic_indexes_are_parsed() {
-    let names =
-        |form| listed(form, &valid_index(form)).unwrap().into_iter().map(|package| package.path).collect::<Vec<_>>();
-    assert_eq!(names(Form::Primary), ["Packages/a/a.rpm"]);
-    assert_eq!(names(Form::Packages), ["pool/a.deb"]);
-    assert_eq!(names(Form::Sources), ["pool/a.dsc", "pool/a.tar.xz"]);
-    assert_eq!(names(Form::Database), ["a.pkg.tar.zst"]);
-    assert_eq!(names(Form::Apkindex), ["a-1.0_rc1-r0.apk", "b-1.apk"]);
+    let names = |form| {
+        parse_packages(form, &valid_index(form)).unwrap().into_iter().map(|package| package.path).collect::<Vec<_>>()
+    };
+    assert_eq!(names(IndexFormat::Primary), ["Packages/a/a.rpm"]);
+    assert_eq!(names(IndexFormat::Packages), ["pool/a.deb"]);
+    assert_eq!(names(IndexFormat::Sources), ["pool/a.dsc", "pool/a.tar.xz"]);
+    assert_eq!(names(IndexFormat::Database), ["a.pkg.tar.zst"]);
+    assert_eq!(names(IndexFormat::Apkindex), ["a-1.0_rc1-r0.apk", "b-1.apk"]);
 }
 
 /// A way to corrupt a package index.
@@ -147,19 +149,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
-    fn corrupt_index_yields_valid_packages_or_error(form in prop::sample::select(&FORMS[..]), how in prop::collection::vec(damage(), 1..4)) {
+    fn corrupt_index_yields_valid_packages_or_error(form in prop::sample::select(&INDEX_FORMATS[..]), how in prop::collection::vec(damage(), 1..4)) {
         let mut bytes = valid_index(form);
         how.iter().for_each(|damage| damage.apply(&mut bytes));
-        if let Ok(packages) = listed(form, &bytes) {
-            check(&packages)?;
+        if let Ok(packages) = parse_packages(form, &bytes) {
+            check_packages(&packages)?;
         }
     }
 
     #[test]
-    fn arbitrary_bytes_yield_valid_packages_or_error(form in prop::sample::select(&FORMS[..]), bytes in any::<Vec<u8>>(), text in any::<String>()) {
+    fn arbitrary_bytes_yield_valid_packages_or_error(form in prop::sample::select(&INDEX_FORMATS[..]), bytes in any::<Vec<u8>>(), text in any::<String>()) {
         for bytes in [&bytes, text.as_bytes()] {
-            if let Ok(packages) = listed(form, bytes) {
-                check(&packages)?;
+            if let Ok(packages) = parse_packages(form, bytes) {
+                check_packages(&packages)?;
             }
         }
     }

@@ -2,16 +2,16 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::family::Family;
-use crate::family::relation::{Comparison, needs, provided};
+use crate::family::relation::{Comparison, parse_dependencies, parse_provides};
 
-fn words(family: Family) -> &'static dyn Metadata {
+fn vocabulary(family: Family) -> &'static dyn MetadataFormat {
     family.metadata().unwrap()
 }
 
 /// A compact package index. Each row has `NAME VERSION ARCH`, the provided names and the dependencies.
-struct Short<'l>(&'static dyn Metadata, &'l [(&'l str, &'l str, &'l str)]);
+struct ShorthandPackages<'l>(&'static dyn MetadataFormat, &'l [(&'l str, &'l str, &'l str)]);
 
-impl Packages for Short<'_> {
+impl PackageSet for ShorthandPackages<'_> {
     fn count(&self) -> usize {
         self.1.len()
     }
@@ -20,19 +20,25 @@ impl Packages for Short<'_> {
         let (id, provides, wants) = self.1.get(index)?;
         let mut words = id.split(' ');
         let (name, version, arch) = (words.next()?, words.next()?, words.next().unwrap_or("noarch"));
-        Some(Package { name, version, arch, provides: provided(self.0, provides), needs: needs(self.0, wants) })
+        Some(Package {
+            name,
+            version,
+            arch,
+            provides: parse_provides(self.0, provides),
+            needs: parse_dependencies(self.0, wants),
+        })
     }
 }
 
-impl Short<'_> {
+impl ShorthandPackages<'_> {
     /// Resolves `wanted` and formats the selected packages, followed by a dash and any missing dependencies.
     fn resolved(&self, wanted: &[&str]) -> String {
         let resolution = resolve(self, self.0, None, wanted);
         assert!(!resolution.is_truncated);
         let ids = resolution.packages.iter().map(|index| self.1[*index].0.to_owned());
         let missing = resolution.missing.iter().map(|missing| match &missing.needed_by {
-            Some(by) => format!("{} for {by}", missing.what),
-            None => missing.what.clone(),
+            Some(by) => format!("{} for {by}", missing.dependency),
+            None => missing.dependency.clone(),
         });
         let all: Vec<String> = ids.chain(["-".to_owned()]).chain(missing).collect();
         all.join(", ").trim_end_matches(", -").replace("-, ", "- ")
@@ -41,8 +47,8 @@ impl Short<'_> {
 
 #[test]
 fn rpm_dependencies_are_resolved() {
-    let list = Short(
-        words(Family::Rpm),
+    let list = ShorthandPackages(
+        vocabulary(Family::Rpm),
         &[
             ("vlc 1:3.0.20-1.fc41 x86_64", "vlc(x86-64) = 1:3.0.20-1.fc41", "libvlc.so.5()(64bit)\n/bin/sh"),
             (
@@ -82,14 +88,14 @@ fn rpm_dependencies_are_resolved() {
          fontconfig 2-1 x86_64, - gone-too for fontconfig"
     );
     assert_eq!(list.resolved(&["/bin/sh", "none", "no*ne"]), "bash 5.2-1 x86_64, glibc 2.40-1 x86_64, - no*ne, none");
-    let other = resolve(&list, words(Family::Rpm), Some("i686"), &["vlc"]);
+    let other = resolve(&list, vocabulary(Family::Rpm), Some("i686"), &["vlc"]);
     assert_eq!(other.packages, [2, 8]);
 }
 
 #[test]
 fn deb_dependencies_are_resolved() {
-    let list = Short(
-        words(Family::Deb),
+    let list = ShorthandPackages(
+        vocabulary(Family::Deb),
         &[
             (
                 "mutt 2.2-1 amd64",
@@ -128,8 +134,8 @@ fn deb_dependencies_are_resolved() {
 
 #[test]
 fn arch_dependencies_are_resolved() {
-    let list = Short(
-        words(Family::Arch),
+    let list = ShorthandPackages(
+        vocabulary(Family::Arch),
         &[
             ("pacman 6.1.0-3 x86_64", "libalpm.so=14-64", "bash\nglibc\nlibcurl.so=4-64\nsh"),
             ("bash 5.2.026-2 x86_64", "sh", "readline>=8\nglibc"),
@@ -149,8 +155,8 @@ fn arch_dependencies_are_resolved() {
 
 #[test]
 fn alpine_dependencies_are_resolved() {
-    let list = Short(
-        words(Family::Alpine),
+    let list = ShorthandPackages(
+        vocabulary(Family::Alpine),
         &[
             (
                 "vlc 3.0.20-r1 x86_64",
@@ -193,7 +199,7 @@ fn wildcard_patterns_match_package_names() {
 /// version that does not satisfy it.
 struct Hostile(Vec<String>);
 
-impl Packages for Hostile {
+impl PackageSet for Hostile {
     fn count(&self) -> usize {
         self.0.len()
     }
@@ -210,16 +216,16 @@ impl Packages for Hostile {
 #[test]
 fn worst_case_index_stops_at_resolver_limits() {
     let list = |count: u32| Hostile((0..count).map(|i| format!("0.{i}")).collect());
-    let many = resolve(&list(CHOSEN_MAX as u32 + 9), words(Family::Deb), None, &["*"]);
+    let many = resolve(&list(CHOSEN_MAX as u32 + 9), vocabulary(Family::Deb), None, &["*"]);
     assert_eq!((many.packages.len(), many.is_truncated), (CHOSEN_MAX, true));
-    let dear = resolve(&list(5_000), words(Family::Deb), None, &["*"]);
+    let dear = resolve(&list(5_000), vocabulary(Family::Deb), None, &["*"]);
     assert_eq!((dear.packages.len(), dear.missing.len() < MISSING_MAX, dear.is_truncated), (5_000, true, true));
-    let few = resolve(&list(500), words(Family::Deb), None, &["*"]);
+    let few = resolve(&list(500), vocabulary(Family::Deb), None, &["*"]);
     assert_eq!((few.packages.len(), few.missing.len(), few.is_truncated), (500, 500, false));
 }
 
 /// Converts `NAME`, `NAME=VERSION` or `NAME>=VERSION` to the family's syntax and appends the family's separator.
-fn written(family: Family, word: &str) -> String {
+fn expand_shorthand(family: Family, word: &str) -> String {
     let at = word.find(['=', '>']).unwrap_or(word.len());
     let (name, bound) = word.split_at(at);
     let version = bound.trim_start_matches(['=', '>']);
@@ -240,13 +246,13 @@ proptest! {
         family in prop_oneof![Just(Family::Rpm), Just(Family::Deb), Just(Family::Arch), Just(Family::Alpine)],
         rows in proptest::collection::vec(("[a-e] [0-2] (x|y|any)", "([a-e](=[0-2])? ?){0,2}", "([a-h](>=[0-3])? ?){0,3}"), 1..12),
     ) {
-        let text = |text: &str| text.split_whitespace().map(|word| written(family, word)).collect::<String>();
+        let text = |text: &str| text.split_whitespace().map(|word| expand_shorthand(family, word)).collect::<String>();
         let rows: Vec<_> = rows.iter().map(|(id, provides, wants)| (id.clone(), text(provides), text(wants))).collect();
         let short: Vec<_> = rows.iter().map(|(a, b, c)| (&**a, &**b, &**c)).collect();
-        let list = Short(words(family), &short);
+        let list = ShorthandPackages(vocabulary(family), &short);
         let resolution = resolve(&list, list.0, None, &["a", "b*"]);
         prop_assert_eq!(&resolution, &resolve(&list, list.0, None, &["a", "b*"]));
-        let missing: HashSet<&str> = resolution.missing.iter().map(|missing| &*missing.what).collect();
+        let missing: HashSet<&str> = resolution.missing.iter().map(|missing| &*missing.dependency).collect();
         let chosen: Vec<_> = resolution.packages.iter().filter_map(|index| list.package(*index)).collect();
         for need in chosen.iter().flat_map(|package| &package.needs) {
             let met = chosen.iter().any(|package| need.any_of.iter().any(|relation| package.satisfies(list.0, relation)));

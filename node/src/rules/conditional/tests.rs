@@ -12,13 +12,13 @@ fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
     map
 }
 
-fn get(request: &[(&'static str, &'static str)], stored: &HeaderMap) -> Condition {
-    evaluate(&Method::GET, &headers(request), StatusCode::OK, stored)
+fn get(request: &[(&'static str, &'static str)], stored: &HeaderMap) -> PreconditionResult {
+    evaluate_preconditions(&Method::GET, &headers(request), StatusCode::OK, stored)
 }
 
 #[test]
 fn preconditions_are_evaluated_in_the_order_of_rfc9110_13_2_2() {
-    use Condition::*;
+    use PreconditionResult::*;
     let stored = headers(&[("etag", "\"a\""), ("last-modified", MONDAY)]);
     for (request, condition) in [
         (&[][..], Full),
@@ -63,27 +63,27 @@ fn preconditions_are_evaluated_in_the_order_of_rfc9110_13_2_2() {
 #[test]
 fn comma_inside_etag_is_not_a_separator() {
     let stored = headers(&[("etag", "\"a,b\"")]);
-    assert_eq!(get(&[("if-none-match", "\"x\", \"a,b\"")], &stored), Condition::NotModified);
-    assert_eq!(get(&[("if-none-match", "\"a\", \"b\"")], &stored), Condition::Full);
+    assert_eq!(get(&[("if-none-match", "\"x\", \"a,b\"")], &stored), PreconditionResult::NotModified);
+    assert_eq!(get(&[("if-none-match", "\"a\", \"b\"")], &stored), PreconditionResult::Full);
 }
 
 #[test]
 fn backslash_inside_etag_is_not_an_escape() {
     let stored = headers(&[("etag", "\"a\\\"")]);
-    assert_eq!(get(&[("if-none-match", "\"a\\\"")], &stored), Condition::NotModified);
-    assert_eq!(get(&[("if-none-match", "\"x\\\", \"a\\\"")], &stored), Condition::NotModified);
-    assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), Condition::Full);
+    assert_eq!(get(&[("if-none-match", "\"a\\\"")], &stored), PreconditionResult::NotModified);
+    assert_eq!(get(&[("if-none-match", "\"x\\\", \"a\\\"")], &stored), PreconditionResult::NotModified);
+    assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), PreconditionResult::Full);
 }
 
 #[test]
 fn response_without_validators_matches_only_wildcard() {
     let stored = headers(&[]);
-    assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), Condition::Full);
-    assert_eq!(get(&[("if-none-match", "*")], &stored), Condition::NotModified);
-    assert_eq!(get(&[("if-modified-since", MONDAY)], &stored), Condition::Full);
-    assert_eq!(get(&[("if-unmodified-since", SUNDAY)], &stored), Condition::Full);
-    assert_eq!(get(&[("if-match", "\"a\"")], &stored), Condition::PreconditionFailed);
-    assert_eq!(get(&[("if-match", "*")], &stored), Condition::Full);
+    assert_eq!(get(&[("if-none-match", "\"a\"")], &stored), PreconditionResult::Full);
+    assert_eq!(get(&[("if-none-match", "*")], &stored), PreconditionResult::NotModified);
+    assert_eq!(get(&[("if-modified-since", MONDAY)], &stored), PreconditionResult::Full);
+    assert_eq!(get(&[("if-unmodified-since", SUNDAY)], &stored), PreconditionResult::Full);
+    assert_eq!(get(&[("if-match", "\"a\"")], &stored), PreconditionResult::PreconditionFailed);
+    assert_eq!(get(&[("if-match", "*")], &stored), PreconditionResult::Full);
 }
 
 #[test]
@@ -92,14 +92,14 @@ fn not_modified_requires_get_or_head_and_success_status() {
     let none_match = headers(&[("if-none-match", "\"a\"")]);
     let since = headers(&[("if-modified-since", MONDAY)]);
     for (method, request, status, condition) in [
-        (Method::HEAD, &none_match, StatusCode::OK, Condition::NotModified),
-        (Method::PUT, &none_match, StatusCode::OK, Condition::PreconditionFailed),
-        (Method::PUT, &since, StatusCode::OK, Condition::Full),
+        (Method::HEAD, &none_match, StatusCode::OK, PreconditionResult::NotModified),
+        (Method::PUT, &none_match, StatusCode::OK, PreconditionResult::PreconditionFailed),
+        (Method::PUT, &since, StatusCode::OK, PreconditionResult::Full),
         // Preconditions are ignored unless the cached status is 2xx (RFC 9110 13.2.1).
-        (Method::GET, &none_match, StatusCode::NOT_FOUND, Condition::Full),
-        (Method::GET, &since, StatusCode::MOVED_PERMANENTLY, Condition::Full),
+        (Method::GET, &none_match, StatusCode::NOT_FOUND, PreconditionResult::Full),
+        (Method::GET, &since, StatusCode::MOVED_PERMANENTLY, PreconditionResult::Full),
     ] {
-        assert_eq!(evaluate(&method, request, status, &stored), condition, "{method} {status}");
+        assert_eq!(evaluate_preconditions(&method, request, status, &stored), condition, "{method} {status}");
     }
 }
 
@@ -139,8 +139,8 @@ proptest::proptest! {
             if let Ok(value) = HeaderValue::from_str(&text) {
                 request.insert(name.clone(), value);
             }
-            let condition = evaluate(&Method::GET, &request, StatusCode::OK, &stored);
-            proptest::prop_assert!(condition != Condition::NotModified || cache_control::tags(&text).any(|m| m == "*"));
+            let condition = evaluate_preconditions(&Method::GET, &request, StatusCode::OK, &stored);
+            proptest::prop_assert!(condition != PreconditionResult::NotModified || cache_control::entity_tags(&text).any(|m| m == "*"));
             if name == IF_RANGE && request.contains_key(IF_RANGE) {
                 proptest::prop_assert!(!range_applies(&request, &stored));
             }
@@ -153,7 +153,7 @@ proptest::proptest! {
         let stored = HeaderMap::from_iter([(ETAG, tag.clone())]);
         let request = HeaderMap::from_iter([(IF_NONE_MATCH, tag.clone())]);
         let range = HeaderMap::from_iter([(IF_RANGE, tag.clone())]);
-        proptest::prop_assert_eq!(evaluate(&Method::GET, &request, StatusCode::OK, &stored), Condition::NotModified);
+        proptest::prop_assert_eq!(evaluate_preconditions(&Method::GET, &request, StatusCode::OK, &stored), PreconditionResult::NotModified);
         proptest::prop_assert!(range_applies(&range, &stored));
     }
 }

@@ -1,7 +1,7 @@
 use super::super::headers;
 use super::*;
 
-const THEN: Timestamp = Timestamp(1_672_660_800_000);
+const STORED_AT: Timestamp = Timestamp(1_672_660_800_000);
 const FRESH: &[(&str, &str)] = &[("cache-control", "max-age=60")];
 
 /// Returns the decision for a request made `after` seconds after the response was cached.
@@ -11,8 +11,8 @@ fn decide_for(
     after: u64,
 ) -> CacheDecision {
     let head = Head { status: StatusCode::OK, headers: headers(stored) };
-    let stored = StoredResponse { head: &head, confirmed_at: THEN };
-    reuse(&headers(request), Some(stored), THEN + Duration::from_secs(after))
+    let stored = StoredResponse { head: &head, confirmed_at: STORED_AT };
+    decide_reuse(&headers(request), Some(stored), STORED_AT + Duration::from_secs(after))
 }
 
 #[test]
@@ -102,8 +102,11 @@ fn request_directives_restrict_or_extend_reuse_rfc9111_5_2_1() {
 
 #[test]
 fn cache_miss_fetches_unless_only_if_cached() {
-    assert_eq!(reuse(&headers(&[]), None, THEN), CacheDecision::Fetch);
-    assert_eq!(reuse(&headers(&[("cache-control", "only-if-cached")]), None, THEN), CacheDecision::NotCached);
+    assert_eq!(decide_reuse(&headers(&[]), None, STORED_AT), CacheDecision::Fetch);
+    assert_eq!(
+        decide_reuse(&headers(&[("cache-control", "only-if-cached")]), None, STORED_AT),
+        CacheDecision::NotCached
+    );
 }
 
 #[test]
@@ -131,8 +134,8 @@ fn failed_revalidation_serves_stale_only_when_permitted() {
         (&[], "max-age=60, stale-if-error=10", status(501), 61, false),
     ] {
         let head = Head { status: StatusCode::OK, headers: headers(&[("cache-control", stored)]) };
-        let entry = StoredResponse { head: &head, confirmed_at: THEN };
-        let now = THEN + Duration::from_secs(after);
+        let entry = StoredResponse { head: &head, confirmed_at: STORED_AT };
+        let now = STORED_AT + Duration::from_secs(after);
         let expected = served.then(|| Duration::from_secs(after));
         assert_eq!(
             stale_if_error(&headers(request), entry, failure, now),
@@ -155,9 +158,9 @@ proptest::proptest! {
         let mut head = HeaderMap::new();
         head.extend(http::HeaderValue::from_str(&format!("max-age=60, {forbids}")).ok().map(|v| (CACHE_CONTROL, v)));
         let head = Head { status: StatusCode::OK, headers: head };
-        let stored = StoredResponse { head: &head, confirmed_at: THEN };
-        let now = THEN + Duration::from_secs(after);
-        let served = matches!(reuse(&request, Some(stored), now), CacheDecision::Serve);
+        let stored = StoredResponse { head: &head, confirmed_at: STORED_AT };
+        let now = STORED_AT + Duration::from_secs(after);
+        let served = matches!(decide_reuse(&request, Some(stored), now), CacheDecision::Serve);
         proptest::prop_assert!(!served);
         proptest::prop_assert_eq!(stale_if_error(&request, stored, RevalidationFailure::Unreachable, now), None);
     }

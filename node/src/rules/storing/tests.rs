@@ -5,10 +5,10 @@ use crate::os::clock::Timestamp;
 const NOON: &str = "Mon, 02 Jan 2023 12:00:00 GMT";
 const ELEVEN: &str = "Mon, 02 Jan 2023 11:00:00 GMT";
 const NOON_AT: Timestamp = Timestamp(1_672_660_800_000);
-const AT_ONCE: ExchangeTimes = ExchangeTimes { requested_at: NOON_AT, responded_at: NOON_AT };
+const INSTANT_EXCHANGE: ExchangeTimes = ExchangeTimes { requested_at: NOON_AT, responded_at: NOON_AT };
 
 fn storable_with(status: u16, pairs: &[(&'static str, &'static str)]) -> Result<(), NotStored> {
-    storable(&HeaderMap::new(), StatusCode::from_u16(status).unwrap(), &headers(pairs))
+    check_storable(&HeaderMap::new(), StatusCode::from_u16(status).unwrap(), &headers(pairs))
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn request_no_store_or_credentials_restrict_caching_rfc9111_3() {
         (&[("cookie", "a=b")], "max-age=60, public", Ok(())),
     ] {
         let headers_of = headers(&[("cache-control", control)]);
-        assert_eq!(storable(&headers(request), StatusCode::OK, &headers_of), stored, "{request:?} {control}");
+        assert_eq!(check_storable(&headers(request), StatusCode::OK, &headers_of), stored, "{request:?} {control}");
     }
 }
 
@@ -108,7 +108,7 @@ fn client_specific_headers_are_not_cached_rfc9111_3_1() {
             ("date", NOON),
             ("age", "5"),
         ]),
-        AT_ONCE,
+        INSTANT_EXCHANGE,
     );
     let expected = headers(&[
         ("cache-control", "max-age=60, private=\"x-user\", no-cache=\"x-once\""),
@@ -125,8 +125,8 @@ fn client_specific_headers_are_not_cached_rfc9111_3_1() {
 #[test]
 fn missing_date_is_set_to_arrival_time_rfc9110_6_6_1() {
     let expected = headers(&[("date", NOON), ("age", "0")]);
-    assert_eq!(stored_headers(&headers(&[]), AT_ONCE), expected);
-    assert_eq!(stored_headers(&headers(&[("date", "today")]), AT_ONCE), expected);
+    assert_eq!(stored_headers(&headers(&[]), INSTANT_EXCHANGE), expected);
+    assert_eq!(stored_headers(&headers(&[("date", "today")]), INSTANT_EXCHANGE), expected);
 }
 
 #[test]
@@ -156,7 +156,7 @@ fn not_modified_updates_all_but_content_headers_rfc9111_3_2() {
         ("age", "0"),
         ("x", "3"),
     ]);
-    assert_eq!(updated(&stored, &response, AT_ONCE), expected);
+    assert_eq!(updated_headers(&stored, &response, INSTANT_EXCHANGE), expected);
 }
 
 proptest::proptest! {
@@ -165,7 +165,7 @@ proptest::proptest! {
         let mut head = headers(&[("set-cookie", "a=b")]);
         head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
         head.extend(HeaderValue::from_str(&value).ok().map(|v| (AGE, v)));
-        let kept = stored_headers(&head, AT_ONCE);
+        let kept = stored_headers(&head, INSTANT_EXCHANGE);
         proptest::prop_assert!(!kept.contains_key("set-cookie"));
         proptest::prop_assert!(kept.contains_key(DATE) && kept.contains_key(AGE));
     }
@@ -177,7 +177,7 @@ proptest::proptest! {
         let mut head = headers(&[("etag", "\"a\"")]);
         head.extend(HeaderValue::from_str(&line).ok().map(|v| (CACHE_CONTROL, v)));
         proptest::prop_assert!(head.contains_key(CACHE_CONTROL));
-        proptest::prop_assert!(storable(&HeaderMap::new(), StatusCode::OK, &head).is_err());
+        proptest::prop_assert!(check_storable(&HeaderMap::new(), StatusCode::OK, &head).is_err());
     }
 }
 
@@ -190,35 +190,35 @@ fn resolve(base: &Url, reference: &str) -> Option<Url> {
 
 #[test]
 fn successful_unsafe_request_invalidates_same_origin_urls_rfc9111_4_4() {
-    const A: &str = "http://example.org/a";
+    const URL_A: &str = "http://example.org/a";
     for (method, status, pairs, gone) in [
-        ("POST", 200, &[][..], &[A][..]),
-        ("PUT", 204, &[], &[A]),
-        ("DELETE", 303, &[], &[A]),
-        ("PATCH", 200, &[], &[A]),
-        ("FROBNICATE", 200, &[], &[A]),
+        ("POST", 200, &[][..], &[URL_A][..]),
+        ("PUT", 204, &[], &[URL_A]),
+        ("DELETE", 303, &[], &[URL_A]),
+        ("PATCH", 200, &[], &[URL_A]),
+        ("FROBNICATE", 200, &[], &[URL_A]),
         ("GET", 200, &[], &[]),
         ("HEAD", 200, &[], &[]),
         ("OPTIONS", 200, &[], &[]),
         ("POST", 404, &[], &[]),
         ("POST", 500, &[], &[]),
-        ("POST", 201, &[("location", "/b")], &[A, "http://example.org/b"]),
-        ("POST", 201, &[("location", "http://example.org:80/b")], &[A, "http://example.org/b"]),
+        ("POST", 201, &[("location", "/b")], &[URL_A, "http://example.org/b"]),
+        ("POST", 201, &[("location", "http://example.org:80/b")], &[URL_A, "http://example.org/b"]),
         (
             "POST",
             200,
             &[("content-location", "/c"), ("location", "/b")],
-            &[A, "http://example.org/b", "http://example.org/c"],
+            &[URL_A, "http://example.org/b", "http://example.org/c"],
         ),
-        ("POST", 201, &[("location", "http://evil.example.org/b")], &[A]),
-        ("POST", 201, &[("location", "https://example.org/b")], &[A]),
-        ("POST", 201, &[("location", "http://example.org:81/b")], &[A]),
-        ("POST", 201, &[("location", "/a")], &[A]),
-        ("POST", 201, &[("location", "::")], &[A]),
+        ("POST", 201, &[("location", "http://evil.example.org/b")], &[URL_A]),
+        ("POST", 201, &[("location", "https://example.org/b")], &[URL_A]),
+        ("POST", 201, &[("location", "http://example.org:81/b")], &[URL_A]),
+        ("POST", 201, &[("location", "/a")], &[URL_A]),
+        ("POST", 201, &[("location", "::")], &[URL_A]),
     ] {
         let method = method.parse().unwrap();
         let status = StatusCode::from_u16(status).unwrap();
-        let got = invalidated(&method, &Url::parse(A).unwrap(), status, &headers(pairs), resolve);
+        let got = invalidated_urls(&method, &Url::parse(URL_A).unwrap(), status, &headers(pairs), resolve);
         assert_eq!(got.iter().map(Url::as_str).collect::<Vec<_>>(), gone, "{method} {status} {pairs:?}");
     }
 }

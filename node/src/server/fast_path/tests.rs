@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use super::*;
-use crate::config::{self, ClientNetwork, Window};
+use crate::config::{self, ClientNetwork, FreshnessWindow};
 use crate::content::Url;
 use crate::family::{cache_key, classify};
 use crate::fetch::tests::services_in;
@@ -44,7 +44,7 @@ fn url(size: u64) -> String {
 }
 
 /// A plain request as apt makes it.
-fn plain(size: u64) -> String {
+fn plain_request(size: u64) -> String {
     format!("GET {} HTTP/1.1\r\nHost: example.org\r\nUser-Agent: Debian APT-HTTP/1.3 (2.6.1)\r\n\r\n", url(size))
 }
 
@@ -54,7 +54,7 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
         let mut services = services_in(&dir, &clock);
-        services.options.freshness.package = Window::For(Duration::from_secs(1000));
+        services.options.freshness.package = FreshnessWindow::For(Duration::from_secs(1000));
         let (store, telemetry, repos) =
             (services.store.clone(), services.telemetry.clone(), services.options.repos.clone());
         let proxy = Proxy::new(services);
@@ -75,7 +75,7 @@ impl Node {
         let node = Self { service, store, clock, _dir: dir };
         for size in SIZES {
             node.put(size);
-            node.remember(size).await;
+            node.add_to_fast_path(size).await;
         }
         node
     }
@@ -92,18 +92,18 @@ impl Node {
         let class = classify(&url).class;
         let plan =
             ObjectPlan { key: url.key_hash(), url, class, head, total: Some(size), digest: None, confirmed_at: None };
-        let growing = self.store.begin(plan).unwrap();
-        growing.write_at(0, &content(size)).unwrap();
-        growing.seal(size).unwrap();
-        growing.publish().unwrap();
+        let partial = self.store.begin_object(plan).unwrap();
+        partial.write_at(0, &content(size)).unwrap();
+        partial.seal(size).unwrap();
+        partial.publish().unwrap();
     }
 
     /// The first answer from the store is what is remembered.
-    async fn remember(&self, size: u64) {
+    async fn add_to_fast_path(&self, size: u64) {
         let (url, uri) = (Url::parse(&url(size)).unwrap(), url(size).parse::<Uri>().unwrap());
         let mut headers = HeaderMap::new();
         headers.insert("host", HeaderValue::from_static("example.org"));
-        let line = RequestLineRef::of(&Method::GET, &uri, &headers).map(RequestLineRef::to_line);
+        let line = RequestLineRef::from_request(&Method::GET, &uri, &headers).map(RequestLineRef::to_line);
         assert!(line.is_some());
         let (key, sources) = (cache_key(&url), vec![url.clone()]);
         let asked = ClientRequest { method: Method::GET, key, sources, url, headers, line, client: None };
@@ -115,7 +115,8 @@ impl Node {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let theirs = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let stream = SendfileStream::new(listener.accept().await.unwrap().0);
-        let client = Client::of(self.service.clone(), IpAddr::V4(Ipv4Addr::LOCALHOST), None, None, stream.outbox());
+        let client =
+            Client::new(self.service.clone(), IpAddr::V4(Ipv4Addr::LOCALHOST), None, None, stream.mapping_queue());
         (client, stream, theirs)
     }
 
@@ -142,11 +143,14 @@ async fn plain_requests_are_answered_and_the_rest_is_handed_over_byte_for_byte()
     let node = Node::new().await;
     let before = node.response_count();
     let (client, mut stream, mut theirs) = node.connection().await;
-    let rest =
-        format!("GET {} HTTP/1.1\r\nHost: example.org\r\nRange: bytes=0-9\r\n\r\n{}half a", url(5000), plain(5000));
+    let rest = format!(
+        "GET {} HTTP/1.1\r\nHost: example.org\r\nRange: bytes=0-9\r\n\r\n{}half a",
+        url(5000),
+        plain_request(5000)
+    );
     let reader = tasks::spawn("test", async move {
         for size in &SIZES[..4] {
-            theirs.write_all(plain(*size).as_bytes()).await.unwrap();
+            theirs.write_all(plain_request(*size).as_bytes()).await.unwrap();
         }
         theirs.write_all(rest.as_bytes()).await.unwrap();
         for size in &SIZES[..4] {
@@ -162,7 +166,7 @@ async fn plain_requests_are_answered_and_the_rest_is_handed_over_byte_for_byte()
         rest
     });
     let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
-    assert_eq!(std::future::poll_fn(|cx| fast.poll(cx)).await, End::PassedToHyper);
+    assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::PassedToHyper);
     let mut left = Vec::new();
     stream.read_to_end(&mut left).await.unwrap();
     assert_eq!(String::from_utf8(left).unwrap(), reader.await.unwrap());
@@ -177,7 +181,7 @@ async fn what_is_not_simple_is_handed_over() {
     let many: String = (0..HEADERS_MAX).map(|_| "Accept: */*\r\n").collect();
     let long = format!("Referer: {}\r\n", "r".repeat(INPUT_MAX));
     for request in [
-        plain(SIZES[4]),
+        plain_request(SIZES[4]),
         get("GET http://example.org/pool/unknown_1.0_amd64.deb HTTP/1.1", ""),
         get(&format!("HEAD {hot} HTTP/1.1"), ""),
         get(&format!("GET {hot} HTTP/1.0"), "Connection: keep-alive\r\n"),
@@ -200,7 +204,7 @@ async fn what_is_not_simple_is_handed_over() {
         theirs.write_all(request.as_bytes()).await.unwrap();
         theirs.shutdown().await.unwrap();
         let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
-        assert_eq!(std::future::poll_fn(|cx| fast.poll(cx)).await, End::PassedToHyper, "{request}");
+        assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::PassedToHyper, "{request}");
         let mut left = Vec::new();
         stream.read_to_end(&mut left).await.unwrap();
         assert_eq!(String::from_utf8(left).unwrap(), request);
@@ -213,12 +217,12 @@ async fn what_needs_a_question_or_a_disk_is_handed_over() {
     let node = Node::new().await;
     let end = async || {
         let (client, mut stream, mut theirs) = node.connection().await;
-        theirs.write_all(plain(20_000).as_bytes()).await.unwrap();
+        theirs.write_all(plain_request(20_000).as_bytes()).await.unwrap();
         theirs.shutdown().await.unwrap();
         let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
-        std::future::poll_fn(|cx| fast.poll(cx)).await
+        std::future::poll_fn(|cx| fast.poll_connection(cx)).await
     };
-    assert_eq!(end().await, End::Closed, "the client goes after its answer");
+    assert_eq!(end().await, FastPathExit::Closed, "the client goes after its answer");
     // Its file is another now.
     let object = node.store.lookup_hot(&Url::parse(&url(20_000)).unwrap().key_hash()).unwrap().entry.object;
     let name = object.to_string();
@@ -227,11 +231,11 @@ async fn what_needs_a_question_or_a_disk_is_handed_over() {
     let modified = file.metadata().unwrap().modified().unwrap();
     file.set_modified(modified + Duration::from_secs(5)).unwrap();
     node.clock.advance(Duration::from_secs(1));
-    assert_eq!(end().await, End::PassedToHyper);
+    assert_eq!(end().await, FastPathExit::PassedToHyper);
     file.set_modified(modified).unwrap();
-    assert_eq!(end().await, End::Closed, "it is what it was");
+    assert_eq!(end().await, FastPathExit::Closed, "it is what it was");
     node.clock.advance(Duration::from_secs(1000));
-    assert_eq!(end().await, End::PassedToHyper, "upstream is to be asked whether it is current");
+    assert_eq!(end().await, FastPathExit::PassedToHyper, "upstream is to be asked whether it is current");
 }
 
 #[tokio::test]
@@ -240,12 +244,12 @@ async fn a_client_that_does_not_read_holds_what_it_is_sent_and_gets_all_of_it() 
     let (client, mut stream, mut theirs) = node.connection().await;
     let size = OBJECT_MAX;
     let count = 100;
-    theirs.write_all(plain(size).repeat(count).as_bytes()).await.unwrap();
+    theirs.write_all(plain_request(size).repeat(count).as_bytes()).await.unwrap();
     let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
     // Nobody reads: at some time the kernel takes no more.
     let mut turns = 0;
     while fast.is_between_responses() {
-        let end = std::future::poll_fn(|cx| Poll::Ready(fast.poll(cx))).await;
+        let end = std::future::poll_fn(|cx| Poll::Ready(fast.poll_connection(cx))).await;
         assert!(end.is_pending());
         turns += 1;
         assert!(turns < 1000);
@@ -260,7 +264,7 @@ async fn a_client_that_does_not_read_holds_what_it_is_sent_and_gets_all_of_it() 
             assert!(read_response(&mut theirs, true).await.1 == wanted);
         }
     });
-    assert_eq!(std::future::poll_fn(|cx| fast.poll(cx)).await, End::Closed);
+    assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::Closed);
     reader.await.unwrap();
 }
 
@@ -268,16 +272,20 @@ async fn a_client_that_does_not_read_holds_what_it_is_sent_and_gets_all_of_it() 
 async fn a_client_that_goes_in_the_middle_is_counted_so() {
     let node = Node::new().await;
     let (client, mut stream, mut theirs) = node.connection().await;
-    theirs.write_all(plain(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
+    theirs.write_all(plain_request(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
     let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
     while fast.is_between_responses() {
-        assert!(std::future::poll_fn(|cx| Poll::Ready(fast.poll(cx))).await.is_pending());
+        assert!(std::future::poll_fn(|cx| Poll::Ready(fast.poll_connection(cx))).await.is_pending());
         tokio::task::yield_now().await;
     }
     drop(theirs);
-    assert_eq!(std::future::poll_fn(|cx| fast.poll(cx)).await, End::Closed);
-    let metrics =
-        metrics::render(&node.service.telemetry, &status::Status::example(), &Health::default(), SiteCounts::default());
+    assert_eq!(std::future::poll_fn(|cx| fast.poll_connection(cx)).await, FastPathExit::Closed);
+    let metrics = metrics::render_metrics(
+        &node.service.telemetry,
+        &status::Status::example(),
+        &Health::default(),
+        SiteCounts::default(),
+    );
     assert!(metrics.contains("imirror_client_aborts_total 1\n"));
 }
 
@@ -299,7 +307,7 @@ async fn who_does_not_ask_is_not_waited_for() {
             timeout.idle_since = Timestamp(0) + at;
             next = asked.next();
         }
-        let over = timeout.poll(cx, || clock.now());
+        let over = timeout.poll_expired(cx, || clock.now());
         if over.is_pending() && next.is_some() {
             // A request comes.
             let waker = cx.waker().clone();
@@ -324,11 +332,11 @@ async fn when_all_places_are_taken_idle_clients_leave_and_the_next_is_told() {
     let service =
         tasks::spawn("service", node.service.clone().accept_connections(ConnectionLimiter::new(1), listener, stopping));
     let mut first = TcpStream::connect(address).await.unwrap();
-    first.write_all(plain(5000).as_bytes()).await.unwrap();
+    first.write_all(plain_request(5000).as_bytes()).await.unwrap();
     read_response(&mut first, true).await;
     // The first only idles: it goes, and the second is served.
     let mut second = TcpStream::connect(address).await.unwrap();
-    second.write_all(plain(5000).as_bytes()).await.unwrap();
+    second.write_all(plain_request(5000).as_bytes()).await.unwrap();
     let ticking = tasks::spawn("clock", {
         let clock = node.clock.clone();
         async move {
@@ -341,9 +349,9 @@ async fn when_all_places_are_taken_idle_clients_leave_and_the_next_is_told() {
     assert!(read_response(&mut second, true).await.0.starts_with("HTTP/1.1 200 OK"));
     assert_eq!(first.read(&mut [0]).await.unwrap(), 0);
     // The second does not read what it has asked for, and is not idle.
-    second.write_all(plain(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
+    second.write_all(plain_request(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
     let mut third = TcpStream::connect(address).await.unwrap();
-    third.write_all(plain(5000).as_bytes()).await.unwrap();
+    third.write_all(plain_request(5000).as_bytes()).await.unwrap();
     let (head, body) = read_response(&mut third, true).await;
     assert!(head.starts_with("HTTP/1.1 503 "), "{head}");
     assert!(String::from_utf8(body).unwrap().contains("all 1 client connections of this node are in use"));
@@ -365,7 +373,7 @@ fn rows_of_requests_by_both_paths() {
     proptest!(ProptestConfig::with_cases(150), |(row in requests, cut in any::<prop::sample::Index>())| {
         let mut text = String::new();
         for (which, kind) in &row {
-            let request = plain(SIZES[*which]);
+            let request = plain_request(SIZES[*which]);
             text += &match kind {
                 0 => request.replace("Host:", "Range: bytes=100-4099\r\nHost:"),
                 1 => request.replace("GET", "HEAD"),
@@ -405,11 +413,11 @@ fn rows_of_requests_by_both_paths() {
 proptest! {
     #[test]
     fn a_head_is_partial_until_it_is_whole(sizes in prop::collection::vec(0..SIZES.len(), 1..4)) {
-        let text: String = sizes.iter().map(|which| plain(SIZES[*which])).collect();
-        let first = plain(SIZES[sizes[0]]).len();
+        let text: String = sizes.iter().map(|which| plain_request(SIZES[*which])).collect();
+        let first = plain_request(SIZES[sizes[0]]).len();
         for end in 0..text.len() {
             let mut headers = [MaybeUninit::uninit(); HEADERS_MAX];
-            match PlainRequest::read(&text.as_bytes()[..end], &mut headers) {
+            match PlainRequest::parse(&text.as_bytes()[..end], &mut headers) {
                 Some(Status::Partial) => prop_assert!(end < first),
                 Some(Status::Complete((_, len))) => prop_assert!(end >= first && len == first),
                 None => prop_assert!(false, "it is plain"),

@@ -16,7 +16,7 @@ use crate::upstream::Upstreams;
 
 /// Timeout for connecting, and for responses that need no upstream request. It is short so that a browser can show its
 /// error page or try another proxy.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This header lists the client's address, followed by that of each proxy except the last.
 const FORWARDED_FOR: &str = "X-Forwarded-For";
@@ -50,8 +50,8 @@ impl CentralProxyClient {
             stream.write_all(&[self.connection_preamble(here, here).as_bytes(), &request].concat()).await?;
             stream.read(&mut response).await
         };
-        match timeout(TIMEOUT, probe).await {
-            Ok(Ok(read)) if read > 0 => match Head::read(&response[..read]).and_then(|(head, _)| head.status()) {
+        match timeout(CONNECT_TIMEOUT, probe).await {
+            Ok(Ok(read)) if read > 0 => match Head::parse(&response[..read]).and_then(|(head, _)| head.status()) {
                 Some(400) => Err(self.interrupted_fault("the proxy rejected the forwarded client address (400)")),
                 _ => Ok(()),
             },
@@ -68,7 +68,7 @@ impl CentralProxyClient {
     /// # Errors
     /// Fails if the proxy is unreachable.
     pub(super) async fn connect(&self) -> Result<TcpStream, Fault> {
-        self.upstreams.dial_central(&self.address, &self.name(), TIMEOUT).await
+        self.upstreams.dial_central(&self.address, &self.name(), CONNECT_TIMEOUT).await
     }
 
     /// Returns the PROXY protocol version 1 line that starts a connection, or an empty string if that protocol is not
@@ -96,7 +96,8 @@ impl CentralProxyClient {
         }
         // Squid reads the list backwards for as long as the addresses belong to nodes, so a user on a node's machine
         // could claim any address. Squid stops at `unknown`. The earlier addresses stay in the list to detect loops.
-        let has_list = Head::read(&request).is_some_and(|(head, _)| head.values(FORWARDED_FOR).next().is_some());
+        let has_list =
+            Head::parse(&request).is_some_and(|(head, _)| head.header_values(FORWARDED_FOR).next().is_some());
         let barrier = if has_list { "unknown, " } else { "" };
         let blank_line = if request.ends_with(b"\r\n") { 2 } else { 1 };
         let (headers, end) = request.split_at(request.len() - blank_line);
@@ -126,13 +127,13 @@ impl CentralProxyClient {
 
     /// Creates the fault for a proxy that accepted the connection but did not respond in time.
     pub(super) fn timeout_fault(&self) -> Fault {
-        let waited_ms = u64::try_from(TIMEOUT.as_millis()).unwrap_or(u64::MAX);
+        let waited_ms = u64::try_from(CONNECT_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         Fault::new(Cause::NoResponse { host: self.name().into(), waited_ms })
     }
 
-    fn interrupted_fault(&self, what: &str) -> Fault {
+    fn interrupted_fault(&self, message: &str) -> Fault {
         let detail = format!(
-            "{what}. Run `imirror squid-config --kind front` to print the configuration that makes the proxy \
+            "{message}. Run `imirror squid-config --kind front` to print the configuration that makes the proxy \
              accept this node"
         );
         Fault::new(Cause::Truncated { host: self.name().into(), detail: detail.into() })
@@ -195,9 +196,9 @@ mod tests {
         let by_field = central(ClientAddress::ForwardedFor);
         assert_eq!(by_field.connection_preamble(client, here), "");
         let signed = by_field.forwarded_head(request, client.ip());
-        let (head, len) = Head::read(&signed).unwrap();
+        let (head, len) = Head::parse(&signed).unwrap();
         assert_eq!(
-            (head.values(FORWARDED_FOR).collect::<Vec<_>>(), len),
+            (head.header_values(FORWARDED_FOR).collect::<Vec<_>>(), len),
             (vec![&b"192.0.2.9"[..], b"unknown, 192.0.2.7"], signed.len())
         );
         assert!(by_field.is_forwarding_loop(&head, client.ip()) && !by_field.is_forwarding_loop(&head, here.ip()));

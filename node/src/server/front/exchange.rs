@@ -53,9 +53,9 @@ enum ChunkState {
 }
 
 impl Exchange {
-    pub(super) fn of(request: &Head<'_>) -> Self {
+    pub(super) fn for_request(request: &Head<'_>) -> Self {
         let (method, ..) = request.request_line();
-        let body = BodyState::of(request.framing(), BodyState::Length(0));
+        let body = BodyState::from_framing(request.framing(), BodyState::Length(0));
         Self {
             is_open: body.is_none(),
             request: body.unwrap_or(BodyState::Rest),
@@ -69,7 +69,7 @@ impl Exchange {
 
     /// Starts an exchange in which the client cannot hide a second request. Returns `None` if `request` is ambiguous.
     pub(super) fn strict(request: &Head<'_>) -> Option<Self> {
-        request.is_unambiguous_request().then(|| Self { is_strict: true, ..Self::of(request) })
+        request.is_unambiguous_request().then(|| Self { is_strict: true, ..Self::for_request(request) })
     }
 
     pub(super) fn is_strict(&self) -> bool {
@@ -98,8 +98,8 @@ impl Exchange {
     }
 
     /// Consumes bytes from the client and returns how many of them to forward.
-    pub(super) fn sent(&mut self, bytes: &[u8]) -> usize {
-        match self.request.take(bytes) {
+    pub(super) fn on_request_bytes(&mut self, bytes: &[u8]) -> usize {
+        match self.request.consume(bytes) {
             Some(taken) if !self.is_open => taken,
             _ => {
                 self.is_open = true;
@@ -109,17 +109,17 @@ impl Exchange {
     }
 
     /// Consumes bytes from the central proxy.
-    pub(super) fn received(&mut self, mut bytes: &[u8]) {
+    pub(super) fn on_response_bytes(&mut self, mut bytes: &[u8]) {
         while !self.is_open && !bytes.is_empty() {
             let taken = match &mut self.response {
-                ResponseState::Body(body) => body.take(bytes).filter(|taken| *taken > 0),
+                ResponseState::Body(body) => body.consume(bytes).filter(|taken| *taken > 0),
                 ResponseState::Head(begun) => {
                     let before = begun.len();
                     let all: Cow<'_, [u8]> =
                         if before == 0 { bytes.into() } else { [begun.as_slice(), bytes].concat().into() };
-                    match Head::read(&all) {
+                    match Head::parse(&all) {
                         Some((head, len)) => self.on_response_head(&head).then_some(len - before),
-                        None if all.len() < head::LEN_MAX => {
+                        None if all.len() < head::HEAD_BYTES_MAX => {
                             *begun = all.into_owned();
                             return;
                         }
@@ -149,7 +149,7 @@ impl Exchange {
             }
             Some(204 | 304) => Some(BodyState::Length(0)),
             Some(_) if self.is_head => Some(BodyState::Length(0)),
-            Some(_) => BodyState::of(head.framing(), BodyState::Rest),
+            Some(_) => BodyState::from_framing(head.framing(), BodyState::Rest),
         };
         self.is_last |= head.ends_connection();
         let is_clear = body.is_some();
@@ -159,7 +159,7 @@ impl Exchange {
 }
 
 impl BodyState {
-    fn of(framing: Framing, unsaid: Self) -> Option<Self> {
+    fn from_framing(framing: Framing, unsaid: Self) -> Option<Self> {
         match framing {
             Framing::Unspecified => Some(unsaid),
             Framing::Length(length) => Some(Self::Length(length)),
@@ -173,39 +173,39 @@ impl BodyState {
     }
 
     /// Returns how many of `bytes` belong to the body, or `None` if the encoding is invalid.
-    fn take(&mut self, bytes: &[u8]) -> Option<usize> {
+    fn consume(&mut self, bytes: &[u8]) -> Option<usize> {
         match self {
             Self::Rest => Some(bytes.len()),
-            Self::Length(left) => Some(take(left, bytes)),
-            Self::Chunks(chunks) => chunks.take(bytes),
+            Self::Length(left) => Some(consume(left, bytes)),
+            Self::Chunks(chunks) => chunks.consume(bytes),
         }
     }
 }
 
-fn take(left: &mut u64, bytes: &[u8]) -> usize {
+fn consume(left: &mut u64, bytes: &[u8]) -> usize {
     let taken = usize::try_from(*left).unwrap_or(usize::MAX).min(bytes.len());
     *left -= taken as u64;
     taken
 }
 
 impl ChunkState {
-    fn take(&mut self, bytes: &[u8]) -> Option<usize> {
+    fn consume(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = 0;
         while at < bytes.len() && *self != Self::Done {
             if let Self::Data(left) = self {
-                at += take(left, &bytes[at..]);
+                at += consume(left, &bytes[at..]);
                 if *left == 0 {
                     *self = Self::DataEnd;
                 }
                 continue;
             }
-            *self = self.after(bytes[at])?;
+            *self = self.next_state(bytes[at])?;
             at += 1;
         }
         Some(at)
     }
 
-    fn after(self, byte: u8) -> Option<Self> {
+    fn next_state(self, byte: u8) -> Option<Self> {
         Some(match (self, byte) {
             (Self::Size(size), b'0'..=b'9' | b'a'..=b'f' | b'A'..=b'F') => {
                 let digit = char::from(byte).to_digit(16)?;
@@ -230,15 +230,15 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn of(request: &str) -> Exchange {
-        Exchange::of(&Head::read(request.as_bytes()).unwrap().0)
+    fn exchange_for(request: &str) -> Exchange {
+        Exchange::for_request(&Head::parse(request.as_bytes()).unwrap().0)
     }
 
     /// Runs an exchange in pieces of `piece` bytes. Returns the number of body bytes forwarded and the final state.
-    fn after(request: &str, body: &str, response: &str, piece: usize) -> (usize, &'static str) {
-        let mut exchange = of(request);
-        let taken = body.as_bytes().chunks(piece).map(|bytes| exchange.sent(bytes)).sum();
-        response.as_bytes().chunks(piece).for_each(|bytes| exchange.received(bytes));
+    fn run_exchange(request: &str, body: &str, response: &str, piece: usize) -> (usize, &'static str) {
+        let mut exchange = exchange_for(request);
+        let taken = body.as_bytes().chunks(piece).map(|bytes| exchange.on_request_bytes(bytes)).sum();
+        response.as_bytes().chunks(piece).for_each(|bytes| exchange.on_response_bytes(bytes));
         let state = match (exchange.is_open(), exchange.is_complete()) {
             (true, _) => "open",
             (_, true) => "complete",
@@ -273,7 +273,7 @@ mod tests {
         ] {
             for piece in [1, 2, 7, 1000] {
                 assert_eq!(
-                    after(request, body, response, piece),
+                    run_exchange(request, body, response, piece),
                     expected,
                     "{request:?} {body:?} {response:?} by {piece}"
                 );
@@ -283,12 +283,12 @@ mod tests {
 
     #[test]
     fn ambiguous_framing_opens_exchange() {
-        assert!(of("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n").is_open());
+        assert!(exchange_for("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n").is_open());
         for body in ["x\r\n", "\r\n", "3\r\nabcd", "-1\r\n", "0\r\n\r\r\n", "fffffffffffffffff\r\n"] {
-            assert_eq!(after(POST, body, "", 1), (body.len(), "open"), "{body:?}");
+            assert_eq!(run_exchange(POST, body, "", 1), (body.len(), "open"), "{body:?}");
         }
-        let endless = "x".repeat(head::LEN_MAX);
-        assert_eq!(after(GET, "", &format!("HTTP/1.1 200 OK\r\nX: {endless}"), 1000).1, "open");
+        let endless = "x".repeat(head::HEAD_BYTES_MAX);
+        assert_eq!(run_exchange(GET, "", &format!("HTTP/1.1 200 OK\r\nX: {endless}"), 1000).1, "open");
     }
 
     #[test]
@@ -301,9 +301,9 @@ mod tests {
             (connect, "HTTP/1.1 200 OK\r\n\r\n", GET.len()),
             (GET, "HTTP/1.1 101 Switching Protocols\r\n\r\n", GET.len()),
         ] {
-            let mut exchange = Exchange::strict(&Head::read(request.as_bytes()).unwrap().0).unwrap();
-            exchange.received(response.as_bytes());
-            assert_eq!((exchange.sent(GET.as_bytes()), exchange.is_open()), (passed, true), "{response:?}");
+            let mut exchange = Exchange::strict(&Head::parse(request.as_bytes()).unwrap().0).unwrap();
+            exchange.on_response_bytes(response.as_bytes());
+            assert_eq!((exchange.on_request_bytes(GET.as_bytes()), exchange.is_open()), (passed, true), "{response:?}");
         }
     }
 
@@ -311,13 +311,13 @@ mod tests {
         /// The end of a chunked body is found at the same byte regardless of how the input is split.
         #[test]
         fn chunk_parsing_is_independent_of_splits(body in "[0-3ax;\r\n]{0,40}", cut in 1usize..9) {
-            prop_assert_eq!(after(POST, &body, "", cut), after(POST, &body, "", 1000));
+            prop_assert_eq!(run_exchange(POST, &body, "", cut), run_exchange(POST, &body, "", 1000));
         }
 
         #[test]
         fn arbitrary_response_does_not_panic(response in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let mut exchange = of(GET);
-            exchange.received(&response);
+            let mut exchange = exchange_for(GET);
+            exchange.on_response_bytes(&response);
         }
     }
 }

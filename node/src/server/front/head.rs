@@ -1,7 +1,7 @@
 //! A pure, minimal parser for HTTP message headers. It extracts only what routing and framing need.
 
 /// Maximum size of a message's headers in bytes, the same limit as in Squid.
-pub(super) const LEN_MAX: usize = 64 * 1024;
+pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// The unmodified start line and headers of a message.
 #[derive(Debug, Clone, Copy)]
@@ -24,7 +24,7 @@ pub(super) enum Framing {
 impl<'a> Head<'a> {
     /// Parses the headers at the start of `bytes` and returns them with their length, including any leading empty
     /// lines. Returns `None` if they are incomplete.
-    pub(super) fn read(bytes: &'a [u8]) -> Option<(Self, usize)> {
+    pub(super) fn parse(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let start = bytes.iter().position(|byte| !matches!(byte, b'\r' | b'\n'))?;
         let mut headers = None;
         let mut line_start = start;
@@ -84,13 +84,13 @@ impl<'a> Head<'a> {
     }
 
     /// Returns the values of all headers with this name.
-    pub(super) fn values(&self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+    pub(super) fn header_values(&self, name: &'a str) -> impl Iterator<Item = &'a [u8]> {
         self.headers().filter(move |(named, _)| named.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
     }
 
     /// Returns whether the comma-separated header `name` contains `word`, ignoring case.
     pub(super) fn has_token(&self, name: &'a str, word: &str) -> bool {
-        let mut words = self.values(name).flat_map(|value| value.split(|byte| *byte == b','));
+        let mut words = self.header_values(name).flat_map(|value| value.split(|byte| *byte == b','));
         words.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
     }
 
@@ -105,7 +105,7 @@ impl<'a> Head<'a> {
                     true => Framing::Chunked,
                     false => Framing::Ambiguous,
                 },
-                name if name.eq_ignore_ascii_case(b"content-length") => length(value),
+                name if name.eq_ignore_ascii_case(b"content-length") => parse_content_length(value),
                 _ => continue,
             };
             framing = if framing == Framing::Unspecified || framing == said { said } else { Framing::Ambiguous };
@@ -114,7 +114,7 @@ impl<'a> Head<'a> {
     }
 }
 
-fn length(value: &[u8]) -> Framing {
+fn parse_content_length(value: &[u8]) -> Framing {
     let digits = std::str::from_utf8(value).ok().filter(|value| value.bytes().all(|byte| byte.is_ascii_digit()));
     digits.and_then(|digits| digits.parse().ok()).map_or(Framing::Ambiguous, Framing::Length)
 }
@@ -138,7 +138,7 @@ mod tests {
             ("\r\n\r\n", None, ""),
             ("", None, ""),
         ] {
-            let read = Head::read(bytes.as_bytes());
+            let read = Head::parse(bytes.as_bytes());
             assert_eq!(read.map(|(_, len)| len), len, "{bytes:?}");
             if let Some((head, _)) = read {
                 assert_eq!(head.request_line().1, target.as_bytes());
@@ -149,11 +149,11 @@ mod tests {
     #[test]
     fn header_lookup_ignores_case() {
         let text = b"GET / HTTP/1.1\r\nConnection: Keep-Alive,  Upgrade\r\nX:\r\nconnection: close\r\n\r\n";
-        let (head, _) = Head::read(text).unwrap();
+        let (head, _) = Head::parse(text).unwrap();
         assert!(head.has_token("connection", "upgrade") && head.has_token("Connection", "close"));
         assert!(!head.has_token("connection", "keep"));
-        assert_eq!(head.values("x").collect::<Vec<_>>(), [b""]);
-        assert_eq!(Head::read(b"HTTP/1.1 407 Who\r\n\r\n").unwrap().0.status(), Some(407));
+        assert_eq!(head.header_values("x").collect::<Vec<_>>(), [b""]);
+        assert_eq!(Head::parse(b"HTTP/1.1 407 Who\r\n\r\n").unwrap().0.status(), Some(407));
         assert_eq!(head.status(), None);
     }
 
@@ -176,7 +176,7 @@ mod tests {
             ("X: a\r\n Content-Length: 5\r\n", Ambiguous),
         ] {
             let text = format!("POST / HTTP/1.1\r\n{headers}\r\n");
-            assert_eq!(Head::read(text.as_bytes()).unwrap().0.framing(), framing, "{headers:?}");
+            assert_eq!(Head::parse(text.as_bytes()).unwrap().0.framing(), framing, "{headers:?}");
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Serves package requests that arrive on the central proxy port, one at a time. After each response, the connection
-//! returns to `Front`.
+//! returns to `ProxyFrontEnd`.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -20,7 +20,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::head::Head;
-use super::login::Scope;
+use super::login::AuthScope;
 use super::package::is_package;
 use crate::os::sendfile::SendfileStream;
 use crate::server::client::{Client, ClientService, HEAD_BYTES_MAX, NodeFailure};
@@ -55,7 +55,7 @@ impl LocalClient {
         here: SocketAddr,
         stream: &SendfileStream,
     ) -> Self {
-        let client = Client::of(service.clone(), address, Some(here), None, stream.outbox());
+        let client = Client::new(service.clone(), address, Some(here), None, stream.mapping_queue());
         Self { pipeline: Pipeline::new(client.clone()), client }
     }
 
@@ -139,10 +139,10 @@ impl SingleRequestStream<'_> {
     /// Queues the package requests that have arrived. They must have the same server and login as the current request,
     /// because the central proxy's permission covers nothing else.
     fn enqueue_new(&self) {
-        let Some((current, _)) = Head::read(self.head) else { return };
-        let server = |head: &Head<'_>| Scope::of(head, self.address).server;
+        let Some((current, _)) = Head::parse(self.head) else { return };
+        let server = |head: &Head<'_>| AuthScope::from_request(head, self.address).server;
         let is_permitted = |head: &Head<'_>| server(head) == server(&current);
-        let accepts = |head: &[u8]| Head::read(head).is_some_and(|(head, _)| is_package(&head) && is_permitted(&head));
+        let accepts = |head: &[u8]| Head::parse(head).is_some_and(|(head, _)| is_package(&head) && is_permitted(&head));
         self.pipeline.enqueue(self.next.get(self.pipeline.queued_bytes()..).unwrap_or_default(), accepts);
     }
 }

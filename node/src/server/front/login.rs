@@ -32,18 +32,18 @@ const RELEVANT_HEADERS: [&str; 6] =
     ["host", "user-agent", "connection", "proxy-connection", "proxy-authorization", "x-forwarded-for"];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum AuthVerdict {
     Permitted,
     /// The central proxy's refusal, which is forwarded to the client.
     Refused(Bytes),
 }
 
-impl Verdict {
+impl AuthVerdict {
     /// Interprets the central proxy's response to [`probe_request`]. A proxy that permits the request either has the
     /// file or responds with 504. A refusal can have any other status, because Squid's `deny_info` can turn it into a
     /// redirect.
-    pub(super) fn of(response: Bytes) -> Option<Self> {
-        Some(match Head::read(&response)?.0.status()? {
+    pub(super) fn from_response(response: Bytes) -> Option<Self> {
+        Some(match Head::parse(&response)?.0.status()? {
             200..=299 | 304 | 416 | 504 => Self::Permitted,
             _ => Self::Refused(response),
         })
@@ -52,12 +52,12 @@ impl Verdict {
 
 /// Returns the part of `refusal` to send in response to `request`, and whether the connection can be used afterwards.
 pub(super) fn refusal_for<'a>(request: &Head<'_>, refusal: &'a [u8]) -> (&'a [u8], bool) {
-    let response = match Head::read(refusal) {
+    let response = match Head::parse(refusal) {
         Some((_, len)) if request.request_line().0 == b"HEAD" => &refusal[..len],
         _ => refusal,
     };
-    let mut exchange = Exchange::of(request);
-    exchange.received(response);
+    let mut exchange = Exchange::for_request(request);
+    exchange.on_response_bytes(response);
     (response, exchange.permits_next())
 }
 
@@ -77,24 +77,24 @@ pub(super) fn probe_request(request: &Head<'_>) -> Bytes {
 /// Returns whether `request` starts a login that is valid only for its connection, such as Negotiate or NTLM.
 pub(super) fn is_for_connection(request: &Head<'_>) -> bool {
     let is_basic = |login: &[u8]| login.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
-    !request.values("proxy-authorization").all(is_basic)
+    !request.header_values("proxy-authorization").all(is_basic)
 }
 
 /// The keys under which a verdict is remembered. Both cover the client's address and its Basic credentials, because
 /// the central proxy's rules can depend on either.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Scope {
+pub(super) struct AuthScope {
     /// Covers all requests to the same scheme, host and port. It is used for permissions and login challenges.
     pub(super) server: KeyHash,
     /// Covers one URL. It is used for other refusals, whose page or redirect can be specific to that URL.
     url: KeyHash,
 }
 
-impl Scope {
-    pub(super) fn of(request: &Head<'_>, client: IpAddr) -> Self {
+impl AuthScope {
+    pub(super) fn from_request(request: &Head<'_>, client: IpAddr) -> Self {
         let (_, url, _) = request.request_line();
         let server: Vec<_> = url.split(|byte| *byte == b'/').take(3).collect();
-        let login = request.values("proxy-authorization").next().filter(|_| !is_for_connection(request));
+        let login = request.header_values("proxy-authorization").next().filter(|_| !is_for_connection(request));
         let client = client.to_string();
         let key = |target: &[u8]| KeyHash::of(&[client.as_bytes(), login.unwrap_or_default(), target].join(&b'\n'));
         Self { server: key(&server.join(&b'/')), url: key(url) }
@@ -102,7 +102,7 @@ impl Scope {
 }
 
 pub(super) struct VerdictCache {
-    known: Cache<KeyHash, (Timestamp, Verdict)>,
+    known: Cache<KeyHash, (Timestamp, AuthVerdict)>,
     clock: Clock,
 }
 
@@ -111,21 +111,21 @@ impl VerdictCache {
         Self { known: Cache::new(VERDICTS_MAX), clock }
     }
 
-    pub(super) fn get(&self, scope: &Scope) -> Option<Verdict> {
+    pub(super) fn get(&self, scope: &AuthScope) -> Option<AuthVerdict> {
         [scope.url, scope.server].iter().find_map(|key| {
             let (at, verdict) = self.known.get(key)?;
-            let lasts = if verdict == Verdict::Permitted { PERMITTED_TTL } else { REFUSED_TTL };
+            let lasts = if verdict == AuthVerdict::Permitted { PERMITTED_TTL } else { REFUSED_TTL };
             (self.clock.now().since(at) < lasts).then_some(verdict)
         })
     }
 
-    pub(super) fn remember(&self, scope: &Scope, verdict: Verdict) {
+    pub(super) fn insert(&self, scope: &AuthScope, verdict: AuthVerdict) {
         let is_digest = |challenge: &[u8]| challenge.to_ascii_lowercase().starts_with(b"digest");
         let key = match &verdict {
-            Verdict::Permitted => scope.server,
-            Verdict::Refused(response) => match Head::read(response) {
+            AuthVerdict::Permitted => scope.server,
+            AuthVerdict::Refused(response) => match Head::parse(response) {
                 // The nonce in a Digest challenge can be used only once.
-                Some((head, _)) if head.values("proxy-authenticate").any(is_digest) => return,
+                Some((head, _)) if head.header_values("proxy-authenticate").any(is_digest) => return,
                 Some((head, _)) if head.status() == Some(407) => scope.server,
                 _ => scope.url,
             },
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     fn head(text: &'static str) -> Head<'static> {
-        Head::read(text.as_bytes()).unwrap().0
+        Head::parse(text.as_bytes()).unwrap().0
     }
 
     #[test]
@@ -180,17 +180,17 @@ mod tests {
         assert_eq!(probe_request(&request), expected.as_bytes());
     }
 
-    fn scope(url: &str, headers: &str, host: u8) -> Scope {
+    fn scope(url: &str, headers: &str, host: u8) -> AuthScope {
         let text = format!("GET {url} HTTP/1.1\r\n{headers}\r\n");
-        Scope::of(&Head::read(text.as_bytes()).unwrap().0, IpAddr::from([192, 0, 2, host]))
+        AuthScope::from_request(&Head::parse(text.as_bytes()).unwrap().0, IpAddr::from([192, 0, 2, host]))
     }
 
     #[test]
     fn permission_covers_one_login_address_and_server() {
         let verdicts = VerdictCache::new(Clock::manual(Timestamp(0)));
         let login = "Proxy-Authorization: basic eDp5\r\n";
-        verdicts.remember(&scope("http://a/x.deb", login, 1), Verdict::Permitted);
-        assert_eq!(verdicts.get(&scope("http://a/y.deb", login, 1)), Some(Verdict::Permitted));
+        verdicts.insert(&scope("http://a/x.deb", login, 1), AuthVerdict::Permitted);
+        assert_eq!(verdicts.get(&scope("http://a/y.deb", login, 1)), Some(AuthVerdict::Permitted));
         for other in [
             scope("http://b/x.deb", login, 1),
             scope("http://a:81/x.deb", login, 1),
@@ -215,9 +215,9 @@ mod tests {
             ("403 Forbidden", false, [true, false]),
             ("302 Found\r\nLocation: http://example.org/blocked", false, [true, false]),
         ] {
-            let verdict = Verdict::of(format!("HTTP/1.1 {response}\r\n\r\n").into()).unwrap();
-            assert_eq!(verdict == Verdict::Permitted, is_permitted, "{response}");
-            verdicts.remember(&url, verdict);
+            let verdict = AuthVerdict::from_response(format!("HTTP/1.1 {response}\r\n\r\n").into()).unwrap();
+            assert_eq!(verdict == AuthVerdict::Permitted, is_permitted, "{response}");
+            verdicts.insert(&url, verdict);
             assert_eq!([url, neighbour].map(|scope| verdicts.get(&scope).is_some()), covered, "{response}");
             clock.advance(PERMITTED_TTL);
             assert_eq!(verdicts.get(&url), None);

@@ -2,9 +2,9 @@
 //! relayed unchanged to the central proxy, over one connection per client connection, so that logins, tunnels and
 //! access rules work as they do without a node.
 //!
-//! `head` and `exchange` find message boundaries, `package` selects the requests that the site serves, and `relay`
-//! forwards the others. If configured, `login` checks with the central proxy whether a client is allowed to download
-//! packages.
+//! `head` and `exchange` find message boundaries, `package` selects the requests that the site serves, and
+//! `relay` forwards the others. If configured, `login` checks with the central proxy whether a client is allowed to
+//! download packages.
 
 mod central;
 mod exchange;
@@ -35,7 +35,7 @@ pub use central::CentralProxyClient;
 use exchange::Exchange;
 use head::Head;
 use local::{LocalClient, ServeOutcome};
-use login::{ResponseSink, Scope, Verdict, VerdictCache};
+use login::{AuthScope, AuthVerdict, ResponseSink, VerdictCache};
 use package::is_package;
 use relay::{ExchangeEnd, Relay};
 
@@ -55,7 +55,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// large upload.
 const DISCARDED_MAX: u64 = 1024 * 1024;
 
-pub struct Front {
+pub struct ProxyFrontEnd {
     service: Arc<ClientService>,
     central: CentralProxyClient,
     /// Cached verdicts of the central proxy, present only if packages require a login.
@@ -65,10 +65,10 @@ pub struct Front {
     unfinished: Arc<Semaphore>,
 }
 
-impl Front {
+impl ProxyFrontEnd {
     /// Returns `None` if no central proxy is configured.
     pub fn new(service: Arc<ClientService>, config: &config::CentralProxy) -> Option<Arc<Self>> {
-        let central = CentralProxyClient::new(config, service.proxy.handles().upstreams.clone())?;
+        let central = CentralProxyClient::new(config, service.proxy.services().upstreams.clone())?;
         let places = || Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let verdicts = config.login_for_packages.then(|| VerdictCache::new(service.clock.clone()));
         Some(Arc::new(Self { service, central, verdicts, slots: places(), unfinished: places() }))
@@ -89,7 +89,7 @@ impl Front {
                 Ok((stream, peer)) => {
                     let (front, stop) = (self.clone(), stop.clone());
                     tasks::spawn("client of the central proxy", async move {
-                        if let Some(connection) = Connection::new(&front, stream, peer) {
+                        if let Some(connection) = FrontConnection::new(&front, stream, peer) {
                             connection.serve(stop).await;
                         }
                         drop(place);
@@ -108,8 +108,8 @@ impl Front {
 }
 
 /// A client connection and its dedicated connection to the central proxy.
-struct Connection<'a> {
-    front: &'a Front,
+struct FrontConnection<'a> {
+    front: &'a ProxyFrontEnd,
     client: SendfileStream,
     peer: SocketAddr,
     /// The node's address on the client connection.
@@ -118,7 +118,7 @@ struct Connection<'a> {
     guest: Option<LocalClient>,
     /// Whether the client has used a login that is bound to this connection, such as NTLM.
     has_own_login: bool,
-    /// The scope (`Scope::server`) for which the central proxy last permitted this connection's own login.
+    /// The scope (`AuthScope::server`) for which the central proxy last permitted this connection's own login.
     permitted: Option<KeyHash>,
     unfinished: Option<OwnedSemaphorePermit>,
 }
@@ -130,11 +130,11 @@ enum NextInput {
     Unclear(Bytes),
 }
 
-impl<'a> Connection<'a> {
-    fn new(front: &'a Front, stream: TcpStream, peer: SocketAddr) -> Option<Self> {
+impl<'a> FrontConnection<'a> {
+    fn new(front: &'a ProxyFrontEnd, stream: TcpStream, peer: SocketAddr) -> Option<Self> {
         let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
         let here = canonical(stream.local_addr().ok()?);
-        prepare(&stream);
+        configure_socket(&stream);
         let unfinished = front.unfinished.clone().try_acquire_owned().ok();
         let client = SendfileStream::new(stream);
         Some(Self {
@@ -153,7 +153,7 @@ impl<'a> Connection<'a> {
     async fn serve(mut self, mut stop: watch::Receiver<bool>) {
         loop {
             let wanted = tokio::select! {
-                wanted = timeout(REQUEST_TIMEOUT, self.next()) => wanted,
+                wanted = timeout(REQUEST_TIMEOUT, self.next_input()) => wanted,
                 _ = stop.wait_for(|stop| *stop) => break,
             };
             let goes_on = match wanted {
@@ -188,7 +188,7 @@ impl<'a> Connection<'a> {
 
     /// Waits for the next request. Returns `None` when the client leaves, or when the central proxy closes a connection
     /// that carries the client's login: the client must then reconnect and log in again.
-    async fn next(&mut self) -> Option<NextInput> {
+    async fn next_input(&mut self) -> Option<NextInput> {
         let mut begun = Vec::new();
         loop {
             let read = tokio::select! {
@@ -205,14 +205,14 @@ impl<'a> Connection<'a> {
                 Some(Ok(1..)) => {}
                 _ => return None,
             }
-            if let Some((_, len)) = Head::read(&begun) {
+            if let Some((_, len)) = Head::parse(&begun) {
                 let request = Bytes::from(begun);
                 self.client.unread(request.slice(len..));
                 return Some(NextInput::Request(request.slice(..len)));
             }
             // All methods begin with a letter.
             let is_request = begun.trim_ascii_start().first().is_none_or(u8::is_ascii_alphabetic);
-            if !is_request || begun.len() > head::LEN_MAX {
+            if !is_request || begun.len() > head::HEAD_BYTES_MAX {
                 return Some(NextInput::Unclear(begun.into()));
             }
         }
@@ -220,7 +220,7 @@ impl<'a> Connection<'a> {
 
     /// Handles a request. Returns whether the connection can be used for another one.
     async fn handle(&mut self, request: Bytes) -> bool {
-        let Some((head, _)) = Head::read(&request) else { return false };
+        let Some((head, _)) = Head::parse(&request) else { return false };
         if self.front.central.is_forwarding_loop(&head, self.here.ip()) {
             return self.refuse(&CentralProxyClient::loop_fault(self.peer.ip())).await;
         }
@@ -228,7 +228,7 @@ impl<'a> Connection<'a> {
         if is_package(&head) {
             // Box these large futures, so that connections that only tunnel do not pay for them.
             if self.front.verdicts.is_some()
-                && let Verdict::Refused(reply) = Box::pin(self.verdict(&head)).await
+                && let AuthVerdict::Refused(reply) = Box::pin(self.authorise(&head)).await
             {
                 let (response, is_reusable) = login::refusal_for(&head, &reply);
                 return self.client.write_all(response).await.is_ok() && is_reusable;
@@ -239,8 +239,11 @@ impl<'a> Connection<'a> {
                 ServeOutcome::NotServed => {}
             }
         }
-        let exchange =
-            if self.front.central.labels_requests() { Exchange::strict(&head) } else { Some(Exchange::of(&head)) };
+        let exchange = if self.front.central.labels_requests() {
+            Exchange::strict(&head)
+        } else {
+            Some(Exchange::for_request(&head))
+        };
         match exchange {
             Some(exchange) => self.forward(request, exchange).await,
             None => self.refuse(&ambiguous_request()).await,
@@ -254,11 +257,11 @@ impl<'a> Connection<'a> {
     }
 
     /// Returns whether the central proxy would serve this request, using a cached verdict if possible.
-    async fn verdict(&mut self, request: &Head<'_>) -> Verdict {
-        let Some(verdicts) = &self.front.verdicts else { return Verdict::Permitted };
-        let scope = Scope::of(request, self.peer.ip());
+    async fn authorise(&mut self, request: &Head<'_>) -> AuthVerdict {
+        let Some(verdicts) = &self.front.verdicts else { return AuthVerdict::Permitted };
+        let scope = AuthScope::from_request(request, self.peer.ip());
         let remembered = match self.has_own_login {
-            true => (self.permitted == Some(scope.server)).then_some(Verdict::Permitted),
+            true => (self.permitted == Some(scope.server)).then_some(AuthVerdict::Permitted),
             false => verdicts.get(&scope),
         };
         if let Some(verdict) = remembered {
@@ -266,26 +269,27 @@ impl<'a> Connection<'a> {
         }
         let response = self.probe_central(login::probe_request(request)).await;
         let verdict = match response
-            .and_then(|response| Verdict::of(response).ok_or_else(|| self.front.central.closed_fault()))
+            .and_then(|response| AuthVerdict::from_response(response).ok_or_else(|| self.front.central.closed_fault()))
         {
             Ok(verdict) => verdict,
-            Err(fault) => return Verdict::Refused(self.page(&fault).into()),
+            Err(fault) => return AuthVerdict::Refused(self.error_page(&fault).into()),
         };
         match self.has_own_login {
-            true => self.permitted = (verdict == Verdict::Permitted).then_some(scope.server),
-            false => verdicts.remember(&scope, verdict.clone()),
+            true => self.permitted = (verdict == AuthVerdict::Permitted).then_some(scope.server),
+            false => verdicts.insert(&scope, verdict.clone()),
         }
         verdict
     }
 
     /// Sends a probe to the central proxy and returns its response, which is cut off if it is too long.
     async fn probe_central(&mut self, request: Bytes) -> Result<Bytes, Fault> {
-        let mut exchange = Head::read(&request).map_or_else(Exchange::opaque, |(head, _)| Exchange::of(&head));
+        let mut exchange =
+            Head::parse(&request).map_or_else(Exchange::opaque, |(head, _)| Exchange::for_request(&head));
         let first = self.connect_central(request).await?;
         let Some(central) = &mut self.central else { return Ok(Bytes::new()) };
         let mut response = ResponseSink::default();
         let mut relay = Relay::new(&mut response, central, first);
-        let result = timeout(central::TIMEOUT, relay.exchange(&mut exchange)).await;
+        let result = timeout(central::CONNECT_TIMEOUT, relay.relay_exchange(&mut exchange)).await;
         // The connection to the central proxy is worth keeping only if it carries a login.
         if !self.has_own_login || !matches!(result, Ok(ExchangeEnd::Next(_))) {
             self.central = None;
@@ -302,14 +306,14 @@ impl<'a> Connection<'a> {
         };
         let Some(central) = &mut self.central else { return false };
         let mut relay = Relay::new(&mut self.client, central, first);
-        match relay.exchange(&mut exchange).await {
+        match relay.relay_exchange(&mut exchange).await {
             ExchangeEnd::Next(bytes) => {
                 self.client.unread(bytes);
                 return true;
             }
             ExchangeEnd::Open => {
                 self.unfinished = None;
-                relay.open().await;
+                relay.relay_until_closed().await;
             }
             ExchangeEnd::Ambiguous if relay.has_responded => relay.finish().await,
             ExchangeEnd::Ambiguous => return self.refuse(&ambiguous_request()).await,
@@ -327,7 +331,7 @@ impl<'a> Connection<'a> {
         let central = &self.front.central;
         let (stream, is_new) = match self.central.take() {
             Some(stream) => (stream, false),
-            None => (central.connect().await.inspect(prepare)?, true),
+            None => (central.connect().await.inspect(configure_socket)?, true),
         };
         let outgoing = stream.local_addr().map_err(|_| central.closed_fault())?.ip().to_canonical();
         self.central = Some(stream);
@@ -342,15 +346,15 @@ impl<'a> Connection<'a> {
 
     /// Sends an error page. Always returns false, because the page ends the connection.
     async fn refuse(&mut self, fault: &Fault) -> bool {
-        let page = self.page(fault);
+        let page = self.error_page(fault);
         let _ = self.client.write_all(page.as_bytes()).await;
         false
     }
 
-    fn page(&self, fault: &Fault) -> String {
+    fn error_page(&self, fault: &Fault) -> String {
         let service = &self.front.service;
         if !matches!(fault.cause, Cause::BadRequest { .. }) {
-            service.telemetry.failed(service.clock.now(), "the central proxy", fault);
+            service.telemetry.count_and_record_failure(service.clock.now(), "the central proxy", fault);
         }
         let status = fault.http_status();
         let text = format!("{status}\n\nimirror {}: {fault}\n", service.name);
@@ -374,7 +378,7 @@ async fn central_closed(central: Option<&mut TcpStream>) {
     }
 }
 
-fn prepare(stream: &TcpStream) {
+fn configure_socket(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     let socket = SockRef::from(stream);
     let _ = socket.set_tcp_user_timeout(Some(WRITE_TIMEOUT));

@@ -51,7 +51,7 @@ mod tests {
             ("CONNECT example.org:443 HTTP/1.1", false),
         ] {
             let text = format!("{request}\r\n\r\n");
-            assert_eq!(is_package(&Head::read(text.as_bytes()).unwrap().0), expected, "{request}");
+            assert_eq!(is_package(&Head::parse(text.as_bytes()).unwrap().0), expected, "{request}");
         }
     }
 }

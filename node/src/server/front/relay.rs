@@ -73,11 +73,11 @@ where
     }
 
     /// Relays one request and its response.
-    pub(super) async fn exchange(&mut self, exchange: &mut Exchange) -> ExchangeEnd {
+    pub(super) async fn relay_exchange(&mut self, exchange: &mut Exchange) -> ExchangeEnd {
         // Holds pipelined input that arrives before the response has ended.
         let mut next = Bytes::new();
         poll_fn(|cx| {
-            if self.poll_to_client(cx, |bytes| exchange.received(bytes)).is_ready() {
+            if self.poll_to_client(cx, |bytes| exchange.on_response_bytes(bytes)).is_ready() {
                 // The central proxy's idle timeout can expire while a slow client is still reading the response.
                 let goes_on = exchange.permits_next() && self.is_sending && !self.has_left;
                 return Poll::Ready(if goes_on {
@@ -88,7 +88,7 @@ where
             }
             // Keep reading from the client until its next request begins, to detect a disconnect.
             if next.is_empty()
-                && let Poll::Ready(others) = self.poll_to_central(cx, |bytes| exchange.sent(bytes))
+                && let Poll::Ready(others) = self.poll_to_central(cx, |bytes| exchange.on_request_bytes(bytes))
             {
                 next = others;
             }
@@ -99,7 +99,7 @@ where
                 self.to_central = [&self.to_central[..], &next].concat().into();
                 return Poll::Ready(ExchangeEnd::Open);
             }
-            let is_sent = self.to_central.is_empty() || send(cx, &mut self.to_central, self.central).is_ready();
+            let is_sent = self.to_central.is_empty() || poll_send(cx, &mut self.to_central, self.central).is_ready();
             match exchange.is_complete() && is_sent && self.to_client.is_empty() {
                 true if self.is_sending && exchange.permits_next() => {
                     Poll::Ready(ExchangeEnd::Next(std::mem::take(&mut next)))
@@ -113,7 +113,7 @@ where
     }
 
     /// Relays all bytes until one side closes its connection.
-    pub(super) async fn open(&mut self) {
+    pub(super) async fn relay_until_closed(&mut self) {
         poll_fn(|cx| {
             if self.poll_to_client(cx, |_| {}).is_ready() {
                 return Poll::Ready(());
@@ -130,11 +130,11 @@ where
         poll_fn(|cx| self.poll_to_client(cx, |_| {})).await;
     }
 
-    /// Relays data to the client. Returns `ReadyBytes` when the central proxy has closed or the client no longer
+    /// Relays data to the client. Returns `Ready` when the central proxy has closed or the client no longer
     /// accepts data.
     fn poll_to_client(&mut self, cx: &mut Context<'_>, mut look: impl FnMut(&[u8])) -> Poll<()> {
         let has_answered = &mut self.has_responded;
-        let stop = ready!(pass(cx, &mut self.to_client, self.central, self.client, |bytes| {
+        let stop = ready!(poll_copy(cx, &mut self.to_client, self.central, self.client, |bytes| {
             *has_answered = true;
             look(bytes);
             bytes.len()
@@ -143,13 +143,13 @@ where
         Poll::Ready(())
     }
 
-    /// Relays data to the central proxy, and forwards a half-close. Returns `ReadyBytes` with any bytes that follow the
+    /// Relays data to the central proxy, and forwards a half-close. Returns `Ready` with any bytes that follow the
     /// current request.
     fn poll_to_central(&mut self, cx: &mut Context<'_>, count: impl FnMut(&[u8]) -> usize) -> Poll<Bytes> {
         if !self.is_sending {
             return Poll::Pending;
         }
-        match ready!(pass(cx, &mut self.to_central, self.client, self.central, count)) {
+        match ready!(poll_copy(cx, &mut self.to_central, self.client, self.central, count)) {
             StopReason::Others(bytes) => return Poll::Ready(bytes),
             StopReason::Ended => {
                 // Shutting down a TCP stream completes immediately, so one poll is enough.
@@ -166,7 +166,7 @@ where
 
 /// Copies bytes until it would block. `count` returns how many of them to forward, and `held` buffers those not yet
 /// written.
-fn pass(
+fn poll_copy(
     cx: &mut Context<'_>,
     held: &mut Bytes,
     from: &mut (impl AsyncRead + Unpin),
@@ -174,7 +174,7 @@ fn pass(
     mut count: impl FnMut(&[u8]) -> usize,
 ) -> Poll<StopReason> {
     loop {
-        if ready!(send(cx, held, to)).is_err() {
+        if ready!(poll_send(cx, held, to)).is_err() {
             return Poll::Ready(StopReason::Refused);
         }
         let mut space = [MaybeUninit::uninit(); CHUNK_BYTES];
@@ -203,7 +203,7 @@ fn pass(
     }
 }
 
-fn send(cx: &mut Context<'_>, held: &mut Bytes, to: &mut (impl AsyncWrite + Unpin)) -> Poll<io::Result<()>> {
+fn poll_send(cx: &mut Context<'_>, held: &mut Bytes, to: &mut (impl AsyncWrite + Unpin)) -> Poll<io::Result<()>> {
     while !held.is_empty() {
         match ready!(Pin::new(&mut *to).poll_write(cx, held))? {
             0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),

@@ -13,13 +13,13 @@ use http::uri::Uri;
 use http::{HeaderMap, Method, Response, StatusCode};
 use imirror_common::node_list;
 
-use super::pages::{Operations, method_not_allowed, text};
+use super::pages::{Operations, method_not_allowed, text_response};
 use crate::content::Url;
 use crate::family::classify;
 use crate::fault::Fault;
 use crate::proxy::target::{Target, parse_target, unknown_path};
 use crate::repository::KnownRepositories;
-use crate::repository::metalink::{ROOT, Root};
+use crate::repository::metalink::{REPOMD_PATH, RepomdVersions};
 use crate::telemetry::ClientSetup;
 
 pub use signed::{SiteNode, SiteNodes};
@@ -98,40 +98,44 @@ pub(super) async fn respond(
     }
     if let NodeListKind::ProxyPac(Some(url)) = list
         && let Ok(url) = Url::parse(url)
-        && !operations.reaches(&url).await
+        && !operations.is_reachable(&url).await
     {
         let why = format!("this node cannot currently reach {}\n", url.host());
         // Use 502, because wget retries a 504 for several minutes.
-        return Ok(text(StatusCode::BAD_GATEWAY, "text/plain", why));
+        return Ok(text_response(StatusCode::BAD_GATEWAY, "text/plain", why));
     }
-    let nodes =
-        || render::reachable_nodes(&operations.nodes(requester.number()), &requester.own_name(), requester.address);
+    let nodes = || {
+        render::reachable_nodes(&operations.nodes(requester.client_hash()), &requester.own_name(), requester.address)
+    };
     let (kind, body) = match list {
         NodeListKind::Signed(query) => ("text/plain; charset=utf-8", signed::render(query, requester, operations)?),
         NodeListKind::ProxyPac(_) => ("application/x-ns-proxy-autoconfig", render::proxy_pac(&nodes())),
         NodeListKind::Mirrorlist(path) => {
-            MirroredPath::of(path, repos)?;
+            MirroredPath::parse(path, repos)?;
             ("text/plain; charset=utf-8", render::mirrorlist(&nodes(), path))
         }
         NodeListKind::AptMirrors(path) => {
-            let place = MirroredPath::of(path, repos)?;
+            let place = MirroredPath::parse(path, repos)?;
             ("text/plain; charset=utf-8", render::apt_mirrors(&nodes(), path, &place.upstreams))
         }
         NodeListKind::Metalink(path) => {
-            let path = file(path, repos)?;
-            let place = MirroredPath::of(&path, repos)?;
-            let repo = repos.for_root(&place.key);
+            let path = validate_file_path(path, repos)?;
+            let place = MirroredPath::parse(&path, repos)?;
+            let repo = repos.for_base_url(&place.key);
             if let Some(repo) = &repo {
                 operations.refresh_mirror_list(repo).await;
             }
-            let root = match repo.and_then(|repo| repo.permitted_versions()) {
+            let repomd = match repo.and_then(|repo| repo.permitted_versions()) {
                 Some(permitted) => Some(permitted),
-                None => operations.version(&place.key).await.map(|current| Root { current, older: Vec::new() }.into()),
+                None => operations
+                    .metalink_version(&place.key)
+                    .await
+                    .map(|current| RepomdVersions { current, older: Vec::new() }.into()),
             };
-            ("application/metalink+xml", render::metalink(&nodes(), &path, &place.upstreams, root.as_deref()))
+            ("application/metalink+xml", render::metalink(&nodes(), &path, &place.upstreams, repomd.as_deref()))
         }
     };
-    Ok(text(StatusCode::OK, kind, body))
+    Ok(text_response(StatusCode::OK, kind, body))
 }
 
 /// Returns up to two nodes for a client's setup. The first is the node on the client's own machine, or else the one
@@ -140,7 +144,7 @@ pub(super) async fn respond(
 pub(super) fn nodes_for_setup(requester: &Requester<'_>, operations: &dyn Operations) -> Vec<String> {
     let own = requester.own_name();
     let mut nodes =
-        render::reachable_nodes(&operations.nodes_for_new_client(requester.number()), &own, requester.address);
+        render::reachable_nodes(&operations.nodes_for_new_client(requester.client_hash()), &own, requester.address);
     let is_here = requester.local.is_some_and(|local| local.ip().to_canonical() == requester.address);
     let runs_there = |node: &String| match *node == own {
         true => is_here,
@@ -159,7 +163,7 @@ pub(super) fn nodes_for_setup(requester: &Requester<'_>, operations: &dyn Operat
 
 impl Requester<'_> {
     /// Derives a number from the client's address, so that all nodes identify the client in the same way.
-    fn number(&self) -> u64 {
+    fn client_hash(&self) -> u64 {
         match self.address {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
             IpAddr::V6(ip) => (ip.to_bits() ^ (ip.to_bits() >> 64)) as u64,
@@ -189,7 +193,7 @@ struct MirroredPath {
 
 impl MirroredPath {
     /// Resolves a PATH. Rejects any path that does not name a repository, so that it never appears in a list.
-    fn of(path: &str, repos: &KnownRepositories) -> Result<Self, Fault> {
+    fn parse(path: &str, repos: &KnownRepositories) -> Result<Self, Fault> {
         let uri: Uri = format!("/{path}").parse().map_err(|_| Fault::bad_request("the path is malformed"))?;
         match parse_target(&Method::GET, &uri, &HeaderMap::new(), |name| repos.is_repo(name), |_| false, None)? {
             Target::Resource(url) => {
@@ -200,20 +204,22 @@ impl MirroredPath {
                 let named = repos.resolve_path(&name, rest.trim_end_matches('/'))?;
                 Ok(Self { upstreams: named.sources, key: named.key })
             }
-            Target::Above(path) | Target::Registry(path) => Err(unknown_path(&path)),
-            Target::Own(_) | Target::Foreign(_) | Target::List { .. } | Target::Tunnel { .. } | Target::Server => {
-                Err(Fault::bad_request(
-                    "the list type must be followed by a repository: HOST/PATH or the name of a [repos.NAME] section",
-                ))
-            }
+            Target::AboveRepo(path) | Target::Registry(path) => Err(unknown_path(&path)),
+            Target::Own(_)
+            | Target::Foreign(_)
+            | Target::MirrorList { .. }
+            | Target::Tunnel { .. }
+            | Target::Server => Err(Fault::bad_request(
+                "the list type must be followed by a repository: HOST/PATH or the name of a [repos.NAME] section",
+            )),
         }
     }
 }
 
 /// Returns the file that a metalink describes. For a repository path, this is its top-level metadata.
-fn file(path: &str, repos: &KnownRepositories) -> Result<String, Fault> {
-    let is_file = classify(&MirroredPath::of(path, repos)?.key).class.is_repository_content();
-    Ok(if is_file { path.to_owned() } else { format!("{path}{ROOT}") })
+fn validate_file_path(path: &str, repos: &KnownRepositories) -> Result<String, Fault> {
+    let is_file = classify(&MirroredPath::parse(path, repos)?.key).class.is_repository_content();
+    Ok(if is_file { path.to_owned() } else { format!("{path}{REPOMD_PATH}") })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::content::Url;
-use crate::repository::metalink::{Root, Version};
+use crate::repository::metalink::{RepomdVersion, RepomdVersions};
 
 /// Maximum number of nodes in a list. A client gains nothing from more.
 const NODES_MAX: usize = 32;
@@ -53,20 +53,20 @@ pub(super) fn apt_mirrors(nodes: &[String], path: &str, upstreams: &[Url]) -> St
 
 /// Renders a Metalink 3.0 file for `metalink=` in dnf and zypper. It lists the nodes before the upstream URLs and, if
 /// known, the accepted versions of the file.
-pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], root: Option<&Root>) -> String {
-    let name = Escaped(path.rsplit('/').next().unwrap_or_default());
+pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], repomd: Option<&RepomdVersions>) -> String {
+    let name = XmlEscaped(path.rsplit('/').next().unwrap_or_default());
     let mut text = format!(
         "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n\
          <metalink version=\"3.0\" xmlns=\"http://www.metalinker.org/\" type=\"dynamic\" \
          xmlns:mm0=\"http://fedorahosted.org/mirrormanager\">\n <files>\n  <file name=\"{name}\">\n"
     );
-    if let Some(root) = root {
-        version(&mut text, &root.current);
-        if !root.older.is_empty() {
+    if let Some(repomd) = repomd {
+        write_version(&mut text, &repomd.current);
+        if !repomd.older.is_empty() {
             text.push_str("   <mm0:alternates>\n");
-            for older in &root.older {
+            for older in &repomd.older {
                 text.push_str("   <mm0:alternate>\n");
-                version(&mut text, older);
+                write_version(&mut text, older);
                 text.push_str("   </mm0:alternate>\n");
             }
             text.push_str("   </mm0:alternates>\n");
@@ -77,7 +77,7 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], root: Op
     let all = nodes.chain(upstreams.iter().map(|url| (url.scheme(), url.to_string())));
     // Preferences count down from 100, and any further URLs all get 1.
     for (preference, (scheme, url)) in (1..=100).rev().chain(std::iter::repeat(1)).zip(all) {
-        let url = Escaped(&url);
+        let url = XmlEscaped(&url);
         let _ =
             writeln!(text, "    <url protocol=\"{scheme}\" type=\"{scheme}\" preference=\"{preference}\">{url}</url>");
     }
@@ -85,7 +85,7 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], root: Op
     text
 }
 
-fn version(text: &mut String, version: &Version) {
+fn write_version(text: &mut String, version: &RepomdVersion) {
     if let Some(timestamp) = version.timestamp {
         let _ = writeln!(text, "   <mm0:timestamp>{timestamp}</mm0:timestamp>");
     }
@@ -110,9 +110,9 @@ pub(super) fn proxy_pac(nodes: &[String]) -> String {
 }
 
 /// Escapes text for XML.
-struct Escaped<'a>(&'a str);
+struct XmlEscaped<'a>(&'a str);
 
-impl std::fmt::Display for Escaped<'_> {
+impl std::fmt::Display for XmlEscaped<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.0.chars().try_for_each(|c| match c {
             '&' => f.write_str("&amp;"),
@@ -179,13 +179,14 @@ mod tests {
 
     #[test]
     fn a_metalink() {
-        let version = |timestamp, digit: &str| Version {
+        let version = |timestamp, digit: &str| RepomdVersion {
             timestamp: Some(timestamp),
             size: Some(7425),
             hashes: vec![("sha256".into(), digit.repeat(4))],
         };
-        let root = Root { current: version(1_730_000_000, "ab"), older: vec![version(1_720_000_000, "cd")] };
-        insta::assert_snapshot!(metalink(&nodes(), "fedora/repodata/repomd.xml", &upstreams(), Some(&root)), @r#"
+        let repomd =
+            RepomdVersions { current: version(1_730_000_000, "ab"), older: vec![version(1_720_000_000, "cd")] };
+        insta::assert_snapshot!(metalink(&nodes(), "fedora/repodata/repomd.xml", &upstreams(), Some(&repomd)), @r#"
         <?xml version="1.0" encoding="utf-8"?>
         <metalink version="3.0" xmlns="http://www.metalinker.org/" type="dynamic" xmlns:mm0="http://fedorahosted.org/mirrormanager">
          <files>
@@ -219,11 +220,11 @@ mod tests {
     #[test]
     fn what_is_written_is_read_again() {
         let digest = "a".repeat(64);
-        let version = Version { timestamp: Some(1), size: Some(2), hashes: vec![("sha256".into(), digest)] };
-        let root = Root { current: version.clone(), older: vec![version] };
-        let text = metalink(&nodes(), "a&b/repodata/repomd.xml", &upstreams(), Some(&root));
-        let read = crate::repository::metalink::read(text.as_bytes()).unwrap();
-        assert_eq!(read.root, Some(root));
+        let version = RepomdVersion { timestamp: Some(1), size: Some(2), hashes: vec![("sha256".into(), digest)] };
+        let repomd = RepomdVersions { current: version.clone(), older: vec![version] };
+        let text = metalink(&nodes(), "a&b/repodata/repomd.xml", &upstreams(), Some(&repomd));
+        let read = crate::repository::metalink::parse_mirror_list(text.as_bytes()).unwrap();
+        assert_eq!(read.repomd, Some(repomd));
         let mirrors: Vec<_> = read.mirrors.iter().map(ToString::to_string).collect();
         assert_eq!(
             mirrors,

@@ -36,7 +36,7 @@ fn paths_name_lists() {
 #[test]
 fn what_a_path_means() {
     let upstreams = |path: &str| -> Result<Vec<String>, String> {
-        let place = MirroredPath::of(path, &repos()).map_err(|fault| fault.to_string())?;
+        let place = MirroredPath::parse(path, &repos()).map_err(|fault| fault.to_string())?;
         Ok(place.upstreams.iter().map(ToString::to_string).collect())
     };
     assert_eq!(upstreams("lab").unwrap(), ["https://one.example.org/pub/lab", "http://two.example.org/"]);
@@ -58,7 +58,7 @@ fn a_metalink_is_of_a_file() {
         ("lab/repodata/repomd.xml", "lab/repodata/repomd.xml"),
         ("lab/Packages/a-1-1.x86_64.rpm", "lab/Packages/a-1-1.x86_64.rpm"),
     ] {
-        assert_eq!(file(path, &repos()).unwrap(), expected);
+        assert_eq!(validate_file_path(path, &repos()).unwrap(), expected);
     }
 }
 

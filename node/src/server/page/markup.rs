@@ -7,15 +7,15 @@ use std::time::Duration;
 pub(super) const ROWS_MAX: usize = 50;
 
 /// Number of rows that are visible until the user expands the table.
-pub(super) const ROWS_AT_FIRST: usize = 5;
+pub(super) const INITIAL_ROWS: usize = 5;
 
 /// Maximum number of characters of untrusted text. Longer text is truncated.
 const TEXT_MAX: usize = 300;
 
 /// Truncates text and escapes it for use in an HTML element or a quoted attribute.
-pub(super) struct Escaped<'a>(pub(super) &'a str);
+pub(super) struct HtmlEscaped<'a>(pub(super) &'a str);
 
-impl Display for Escaped<'_> {
+impl Display for HtmlEscaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, c) in self.0.chars().enumerate() {
             match c {
@@ -32,11 +32,11 @@ impl Display for Escaped<'_> {
     }
 }
 
-/// HTML source. Untrusted text must be inserted only through [`Escaped`].
+/// HTML source. Untrusted text must be inserted only through [`HtmlEscaped`].
 pub(super) type Markup = String;
 
 pub(super) fn text(text: &str) -> Markup {
-    Escaped(text).to_string()
+    HtmlEscaped(text).to_string()
 }
 
 /// Turns a command-line message into an HTML sentence. Text in backticks is rendered as code.
@@ -74,7 +74,7 @@ pub(super) fn table(caption: &str, columns: &[Column], rows: &[Vec<Markup>]) -> 
     }
     let id = caption.to_lowercase().replace(' ', "-");
     let mut out = Markup::from("<div class=rows>");
-    if rows.len() > ROWS_AT_FIRST {
+    if rows.len() > INITIAL_ROWS {
         push(&mut out, format_args!("<input type=checkbox class=\"all unseen\" id=all-{id}>"));
     }
     push(
@@ -102,7 +102,7 @@ pub(super) fn table(caption: &str, columns: &[Column], rows: &[Vec<Markup>]) -> 
     if rows.len() > ROWS_MAX {
         push(&mut out, format_args!("<p class=more>and {} more</p>", rows.len() - ROWS_MAX));
     }
-    if rows.len() > ROWS_AT_FIRST {
+    if rows.len() > INITIAL_ROWS {
         let all = rows.len().min(ROWS_MAX);
         push(&mut out, format_args!("<label for=all-{id}><span>Show all {all}</span><span>Show fewer</span></label>"));
     }
@@ -110,7 +110,7 @@ pub(super) fn table(caption: &str, columns: &[Column], rows: &[Vec<Markup>]) -> 
 }
 
 /// Renders a command with a copy button, which stays hidden without JavaScript.
-pub(super) fn command(escaped: &str) -> Markup {
+pub(super) fn command_block(escaped: &str) -> Markup {
     format!(
         "<div class=command><pre tabindex=0><code>{escaped}</code></pre><button type=button hidden>Copy</button></div>"
     )
@@ -121,23 +121,23 @@ pub(super) fn push(out: &mut Markup, text: fmt::Arguments<'_>) {
     let _ = out.write_fmt(text);
 }
 
-pub(super) fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+pub(super) fn format_bytes(bytes: u64) -> String {
+    const SIZE_UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
     }
     let mut value = bytes as f64 / 1024.0;
     let mut unit = 0;
-    while value >= 1000.0 && unit + 1 < UNITS.len() {
+    while value >= 1000.0 && unit + 1 < SIZE_UNITS.len() {
         value /= 1024.0;
         unit += 1;
     }
     let decimals = usize::from(value < 100.0);
-    format!("{value:.decimals$} {}", UNITS[unit])
+    format!("{value:.decimals$} {}", SIZE_UNITS[unit])
 }
 
 /// Formats a duration in a single unit, such as `3 min`, `2 h` or `5 d`.
-pub(super) fn duration(duration: Duration) -> String {
+pub(super) fn format_duration(duration: Duration) -> String {
     match duration.as_secs() {
         s if s < 60 => format!("{s} s"),
         s if s < 3600 => format!("{} min", s / 60),
@@ -146,12 +146,12 @@ pub(super) fn duration(duration: Duration) -> String {
     }
 }
 
-pub(super) fn percent(part: Option<f64>) -> String {
+pub(super) fn format_percent(part: Option<f64>) -> String {
     part.map_or_else(|| "–".into(), |part| format!("{:.0} %", part * 100.0))
 }
 
 /// Formats a number with thousands separators, such as `12,345`.
-pub(super) fn number(number: u64) -> String {
+pub(super) fn format_number(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (i, digit) in digits.chars().enumerate() {
@@ -163,8 +163,8 @@ pub(super) fn number(number: u64) -> String {
     out
 }
 
-pub(super) fn plural(count: u64, one: &str) -> String {
-    format!("{} {one}{}", number(count), if count == 1 { "" } else { "s" })
+pub(super) fn pluralise(count: u64, one: &str) -> String {
+    format!("{} {one}{}", format_number(count), if count == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]
@@ -175,17 +175,17 @@ mod tests {
     fn values_are_formatted_in_readable_units() {
         for (n, text) in [(0, "0 B"), (1023, "1023 B"), (1536, "1.5 KiB"), (1 << 20, "1.0 MiB"), (150 << 20, "150 MiB")]
         {
-            assert_eq!(bytes(n), text);
+            assert_eq!(format_bytes(n), text);
         }
-        assert_eq!(bytes(1010 << 20), "1.0 GiB");
-        assert_eq!(bytes(u64::MAX), "16384 PiB");
-        assert_eq!([number(7), number(1234), number(1_234_567)], ["7", "1,234", "1,234,567"]);
+        assert_eq!(format_bytes(1010 << 20), "1.0 GiB");
+        assert_eq!(format_bytes(u64::MAX), "16384 PiB");
+        assert_eq!([format_number(7), format_number(1234), format_number(1_234_567)], ["7", "1,234", "1,234,567"]);
         assert_eq!(
-            [59, 3599, 7200, 172_800].map(|s| duration(Duration::from_secs(s))),
+            [59, 3599, 7200, 172_800].map(|s| format_duration(Duration::from_secs(s))),
             ["59 s", "59 min", "2 h", "2 d"]
         );
-        assert_eq!([percent(None), percent(Some(0.876))], ["–", "88 %"]);
-        assert_eq!([plural(1, "node"), plural(0, "node")], ["1 node", "0 nodes"]);
+        assert_eq!([format_percent(None), format_percent(Some(0.876))], ["–", "88 %"]);
+        assert_eq!([pluralise(1, "node"), pluralise(0, "node")], ["1 node", "0 nodes"]);
     }
 
     #[test]
@@ -197,7 +197,7 @@ mod tests {
         let long = table("Two words", &[Column::Head("x")], &rows);
         assert!(long.contains("<p class=more>and 7 more</p>") && long.contains("<span>Show all 50</span>"), "{long}");
         assert!(long.contains("id=all-two-words>") && long.contains("<label for=all-two-words>"), "{long}");
-        assert!(!table("t", &[Column::Head("x")], &rows[..ROWS_AT_FIRST]).contains("Show all"));
+        assert!(!table("t", &[Column::Head("x")], &rows[..INITIAL_ROWS]).contains("Show all"));
         assert_eq!(table("t", &[Column::Head("x")], &[]), "");
     }
 }

@@ -14,7 +14,7 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{Series, TrafficTotals};
 use crate::telemetry::status::{Explanation, Health, Status};
-use markup::{Escaped, Markup, command, duration, push, text};
+use markup::{HtmlEscaped, Markup, command_block, format_duration, push, text};
 use sections::SECTIONS;
 
 /// The content of the overview.
@@ -38,17 +38,17 @@ struct Event<'a> {
 }
 
 /// The overview at `/-/`.
-pub(super) fn overview(view: &View<'_>) -> Markup {
+pub(super) fn overview_page(view: &View<'_>) -> Markup {
     let node = &view.status.node;
-    let mut out = begin(&node.name, "Overview", Page::Overview);
+    let mut out = page_header(&node.name, "Overview", Page::Overview);
     push(
         &mut out,
         format_args!(
             "<p class=about>imirror {} at {}, up <span id=up>{}</span> <span id=live role=status></span></p>\n\
              <noscript><p class=about>Reload the page to update the numbers.</p></noscript>\n",
-            Escaped(&node.version),
-            Escaped(&node.address),
-            up(view),
+            HtmlEscaped(&node.version),
+            HtmlEscaped(&node.address),
+            format_uptime(view),
         ),
     );
     for section in SECTIONS {
@@ -66,15 +66,15 @@ pub(super) fn overview(view: &View<'_>) -> Markup {
             ),
         }
         if section.id == "figures" {
-            out += CHART;
+            out += CHART_HTML;
             out += &search_form("");
         }
     }
-    out + END
+    out + PAGE_FOOTER
 }
 
 /// The chart section, which stays hidden without JavaScript.
-const CHART: &str = "\
+const CHART_HTML: &str = "\
 <section id=chart aria-labelledby=chart-heading hidden><h2 id=chart-heading>Traffic by source</h2>\
 <div class=spans role=group aria-label=\"Time span\">\
 <button type=button data-span=hour aria-pressed=true>Hour</button>\
@@ -83,27 +83,32 @@ const CHART: &str = "\
 <div id=plot></div><p class=unseen>A table at the end of the page shows the same data.</p></section>\n";
 
 /// Returns a live update for the overview, as JSON.
-pub fn event(view: &View<'_>, recent: &Series) -> String {
+pub fn update_event(view: &View<'_>, recent: &Series) -> String {
     let sections = SECTIONS.into_iter().map(|section| (section.id, (section.render)(view))).collect();
-    serde_json::to_string(&Event { sections, up: up(view), recent }).unwrap_or_default()
+    serde_json::to_string(&Event { sections, up: format_uptime(view), recent }).unwrap_or_default()
 }
 
-fn up(view: &View<'_>) -> String {
-    duration(view.now.since(view.status.node.started))
+fn format_uptime(view: &View<'_>) -> String {
+    format_duration(view.now.since(view.status.node.started))
 }
 
 /// Renders `/-/why`, which explains how the files that match `name` were served.
-pub(super) fn why(status: &Status, name: &str, why: &Result<Explanation, Fault>, now: Timestamp) -> Markup {
-    let mut out = begin(&status.node.name, "Find a file", Page::Why);
+pub(super) fn explanation_page(
+    status: &Status,
+    name: &str,
+    why: &Result<Explanation, Fault>,
+    now: Timestamp,
+) -> Markup {
+    let mut out = page_header(&status.node.name, "Find a file", Page::Why);
     out += &search_form(name.trim());
-    let ago = |at: Timestamp| format!("{} ago", duration(now.since(at)));
+    let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
     match why {
-        Err(fault) => push(&mut out, format_args!("<p class=bad>{}</p>", Escaped(&fault.to_string()))),
+        Err(fault) => push(&mut out, format_args!("<p class=bad>{}</p>", HtmlEscaped(&fault.to_string()))),
         Ok(why) if why.found.is_empty() && !name.trim().is_empty() => push(
             &mut out,
             format_args!(
                 "<p>No client has requested <strong>{}</strong>, and no known repository lists it. Check the spelling.</p>",
-                Escaped(name.trim())
+                HtmlEscaped(name.trim())
             ),
         ),
         Ok(why) => {
@@ -112,12 +117,12 @@ pub(super) fn why(status: &Status, name: &str, why: &Result<Explanation, Fault>,
                     &mut out,
                     format_args!(
                         "<section aria-labelledby=found{i}><h2 id=found{i}>{}</h2><dl class=facts>",
-                        Escaped(found.file())
+                        HtmlEscaped(found.file())
                     ),
                 );
                 let url = ("URL", found.now.url.clone());
-                for (name, line) in std::iter::once(url).chain(found.lines(ago, markup::bytes)) {
-                    push(&mut out, format_args!("<dt>{name}</dt><dd>{}</dd>", Escaped(&line)));
+                for (name, line) in std::iter::once(url).chain(found.lines(ago, markup::format_bytes)) {
+                    push(&mut out, format_args!("<dt>{name}</dt><dd>{}</dd>", HtmlEscaped(&line)));
                 }
                 out += "</dl></section>\n";
             }
@@ -126,7 +131,7 @@ pub(super) fn why(status: &Status, name: &str, why: &Result<Explanation, Fault>,
             }
         }
     }
-    out + END
+    out + PAGE_FOOTER
 }
 
 /// Renders the search form for files.
@@ -135,13 +140,13 @@ fn search_form(name: &str) -> Markup {
         "<form action=/-/why role=search><label for=name>Search for</label>\
          <input id=name name=name type=search value=\"{}\" placeholder=\"package, file or URL\" required maxlength=1000>\
          <button>Search</button></form>\n",
-        Escaped(name)
+        HtmlEscaped(name)
     )
 }
 
 /// Renders `/-/clients`, the client setup instructions. `address` is the address by which the user reached this node.
-pub(super) fn clients(status: &Status, address: &str) -> Markup {
-    let mut out = begin(&status.node.name, "Set up a client", Page::Clients);
+pub(super) fn clients_page(status: &Status, address: &str) -> Markup {
+    let mut out = page_header(&status.node.name, "Set up a client", Page::Clients);
     push(
         &mut out,
         format_args!(
@@ -152,12 +157,12 @@ pub(super) fn clients(status: &Status, address: &str) -> Markup {
              <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which checks the script \
              first. Copy the command from <code>imirror site show</code> on the node itself:</p>\n{3}\n\
              <h2>Manual setup</h2><p>These settings use the node as a proxy. Only plain HTTP is cached, and clients fail while the node is down.</p>\n",
-            command(&text(&setup::command(address))),
-            Escaped(address),
-            command(&text(&format!(
+            command_block(&text(&setup::command(address))),
+            HtmlEscaped(address),
+            command_block(&text(&format!(
                 "/usr/lib/apt/apt-helper download-file http://{address}/-/setup /tmp/setup && sudo sh /tmp/setup"
             ))),
-            command(&text(&setup::checked_command(address)))
+            command_block(&text(&setup::checked_command(address)))
         ),
     );
     for client in family::clients() {
@@ -168,20 +173,20 @@ pub(super) fn clients(status: &Status, address: &str) -> Markup {
                 client.name,
                 text(client.title),
                 // The template is trusted and must not be truncated, so only the address is escaped.
-                command(setup::manual_setup(client, &text(address)).trim_end())
+                command_block(setup::manual_setup(client, &text(address)).trim_end())
             ),
         );
     }
     // Skip automatically discovered repositories, which are named by their URL and have no short path.
     let configured = status.repos.iter().filter(|repo| !repo.name.contains('/'));
     let urls: String =
-        configured.map(|repo| format!("http://{}/{}/\n", Escaped(address), Escaped(&repo.name))).collect();
+        configured.map(|repo| format!("http://{}/{}/\n", HtmlEscaped(address), HtmlEscaped(&repo.name))).collect();
     if !urls.is_empty() {
         push(
             &mut out,
             format_args!(
                 "<section aria-labelledby=repos><h2 id=repos>Repositories that this node mirrors</h2>{}</section>\n",
-                command(urls.trim_end())
+                command_block(urls.trim_end())
             ),
         );
     }
@@ -191,15 +196,15 @@ pub(super) fn clients(status: &Status, address: &str) -> Markup {
             "<section aria-labelledby=lists><h2 id=lists>Mirror lists and proxy auto-configuration</h2>\
              <p>Replace HOST/PATH with your current mirror. Each list contains the nodes that are up, least busy first, followed by \
              the mirror itself as a fallback.</p>{}</section>\n",
-            command(&format!(
+            command_block(&format!(
                 "# dnf: metalink=\nhttp://{0}/-/metalink/HOST/PATH\n\n# apt: mirror+http: in place of http:\n\
                  http://{0}/-/mirrors/HOST/PATH.txt\n\n# browsers and desktops: automatic proxy configuration\n\
                  http://{0}/-/proxy.pac",
-                Escaped(address)
+                HtmlEscaped(address)
             ))
         ),
     );
-    out + END
+    out + PAGE_FOOTER
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -209,7 +214,7 @@ enum Page {
     Why,
 }
 
-fn begin(name: &str, title: &str, page: Page) -> Markup {
+fn page_header(name: &str, title: &str, page: Page) -> Markup {
     let here = |is: Page| if is == page { " aria-current=page" } else { "" };
     let chart = match page {
         Page::Overview => {
@@ -228,7 +233,7 @@ fn begin(name: &str, title: &str, page: Page) -> Markup {
          <nav aria-label=Pages><a href=/-/{1}>Overview</a><a href=/-/why{2}>Find a file</a>\
          <a href=/-/clients{3}>Set up a client</a></nav></header>\n\
          <main id=main tabindex=-1><h1>{4}</h1>\n",
-        Escaped(name),
+        HtmlEscaped(name),
         here(Page::Overview),
         here(Page::Why),
         here(Page::Clients),
@@ -236,7 +241,7 @@ fn begin(name: &str, title: &str, page: Page) -> Markup {
     )
 }
 
-const END: &str = "</main>\n<footer><p>For scripts and monitoring: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p>\
+const PAGE_FOOTER: &str = "</main>\n<footer><p>For scripts and monitoring: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p>\
 </footer></body></html>\n";
 
 #[cfg(test)]

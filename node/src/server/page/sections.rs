@@ -3,7 +3,8 @@
 
 use super::View;
 use super::markup::{
-    Column, Escaped, Markup, bytes, command, duration, number, percent, plural, push, sentence, table, text,
+    Column, HtmlEscaped, Markup, command_block, format_bytes, format_duration, format_number, format_percent,
+    pluralise, push, sentence, table, text,
 };
 use crate::os::clock::Timestamp;
 use crate::server::setup;
@@ -25,42 +26,46 @@ pub(super) struct Section {
 
 /// All sections, in page order.
 pub(super) const SECTIONS: [Section; 13] = [
-    Section { id: "start", heading: "Set up the first client", render: start },
-    Section { id: "trouble", heading: "", render: problems },
-    Section { id: "unreachable", heading: "Unreachable servers", render: unreachable },
-    Section { id: "figures", heading: "", render: statistics },
-    Section { id: "downloads", heading: "Downloads in progress", render: downloads },
-    Section { id: "nodes", heading: "Nodes", render: nodes },
-    Section { id: "clients", heading: "Clients", render: clients },
-    Section { id: "popular", heading: "Popular", render: popular },
-    Section { id: "repositories", heading: "Repositories", render: repositories },
-    Section { id: "helper", heading: "Prefetcher", render: prefetchers },
-    Section { id: "servers", heading: "Savings by server", render: servers },
-    Section { id: "errors", heading: "Recent errors", render: errors },
-    Section { id: "traffic", heading: "Traffic per hour", render: traffic },
+    Section { id: "start", heading: "Set up the first client", render: getting_started_section },
+    Section { id: "trouble", heading: "", render: problems_section },
+    Section { id: "unreachable", heading: "Unreachable servers", render: unreachable_section },
+    Section { id: "figures", heading: "", render: statistics_section },
+    Section { id: "downloads", heading: "Downloads in progress", render: downloads_section },
+    Section { id: "nodes", heading: "Nodes", render: nodes_section },
+    Section { id: "clients", heading: "Clients", render: clients_section },
+    Section { id: "popular", heading: "Popular", render: popular_section },
+    Section { id: "repositories", heading: "Repositories", render: repositories_section },
+    Section { id: "helper", heading: "Prefetcher", render: prefetchers_section },
+    Section { id: "servers", heading: "Savings by server", render: servers_section },
+    Section { id: "errors", heading: "Recent errors", render: errors_section },
+    Section { id: "traffic", heading: "Traffic per hour", render: traffic_section },
 ];
 
 /// Renders setup instructions for a new site. They disappear after the first client request.
-fn start(view: &View<'_>) -> Markup {
+fn getting_started_section(view: &View<'_>) -> Markup {
     if view.status.site.history.total.requests > 0 {
         return Markup::new();
     }
     format!(
         "<p>No clients have used this node yet. Run this command on each client:</p>{}\
          <p>To add another node, run <code>imirror site show</code> on this machine and follow the instructions.</p>",
-        command(&text(&setup::command(&view.status.node.address)))
+        command_block(&text(&setup::command(&view.status.node.address)))
     )
 }
 
-fn problems(view: &View<'_>) -> Markup {
+fn problems_section(view: &View<'_>) -> Markup {
     let mut out = Markup::new();
     for reason in &view.health.degraded {
-        push(&mut out, format_args!("<p class=bad><strong>Degraded.</strong> {}</p>", Escaped(reason)));
+        push(&mut out, format_args!("<p class=bad><strong>Degraded.</strong> {}</p>", HtmlEscaped(reason)));
     }
     for (node, reason) in view.status.degraded_peers() {
         push(
             &mut out,
-            format_args!("<p class=bad><strong>{} is degraded.</strong> {}</p>", Escaped(node), Escaped(reason)),
+            format_args!(
+                "<p class=bad><strong>{} is degraded.</strong> {}</p>",
+                HtmlEscaped(node),
+                HtmlEscaped(reason)
+            ),
         );
     }
     if !out.is_empty() {
@@ -71,9 +76,9 @@ fn problems(view: &View<'_>) -> Markup {
             &mut out,
             format_args!(
                 "<p class=bad><strong>{} has been missing for {}.</strong> Its address was {}. Run <code>systemctl status imirror</code> on that machine.</p>",
-                Escaped(&node.name),
-                duration(std::time::Duration::from_secs(node.seconds)),
-                Escaped(&node.address)
+                HtmlEscaped(&node.name),
+                format_duration(std::time::Duration::from_secs(node.seconds)),
+                HtmlEscaped(&node.address)
             ),
         );
     }
@@ -86,13 +91,18 @@ fn problems(view: &View<'_>) -> Markup {
     out
 }
 
-fn clients(view: &View<'_>) -> Markup {
+fn clients_section(view: &View<'_>) -> Markup {
     use Column::{Head, Number, Text};
-    let ago = |at: Timestamp| format!("{} ago", duration(view.now.since(at)));
+    let ago = |at: Timestamp| format!("{} ago", format_duration(view.now.since(at)));
     let row = |(node, it): &(&str, Client)| {
-        let mut row =
-            vec![text(&it.name), ago(it.last_seen), number(it.requests), bytes(it.bytes), bytes(it.bytes_saved)];
-        row.extend(at(view, node));
+        let mut row = vec![
+            text(&it.name),
+            ago(it.last_seen),
+            format_number(it.requests),
+            format_bytes(it.bytes),
+            format_bytes(it.bytes_saved),
+        ];
+        row.extend(node_cell(view, node));
         row
     };
     let mut columns =
@@ -100,8 +110,8 @@ fn clients(view: &View<'_>) -> Markup {
     columns.extend(view.status.has_peers().then_some(Text("From")));
     let mut out = table("Clients", &columns, &view.status.site_clients().iter().map(row).collect::<Vec<_>>());
     let row = |(node, it): &(&str, &RefusedClient)| {
-        let mut row = vec![text(&it.name), ago(it.last_seen), number(it.times)];
-        row.extend(at(view, node));
+        let mut row = vec![text(&it.name), ago(it.last_seen), format_number(it.times)];
+        row.extend(node_cell(view, node));
         row
     };
     let mut columns = vec![Head("Refused"), Number("Last"), Number("Times")];
@@ -110,15 +120,21 @@ fn clients(view: &View<'_>) -> Markup {
     if !view.status.permit.is_empty() {
         out +=
             "<p>To allow the clients that this node refused, add these lines to its configuration and restart it:</p>";
-        out += &command(&text(&format!("[clients]\n{}", view.status.permit)));
+        out += &command_block(&text(&format!("[clients]\n{}", view.status.permit)));
     }
     out
 }
 
-fn servers(view: &View<'_>) -> Markup {
+fn servers_section(view: &View<'_>) -> Markup {
     let row = |it: &ServerSavings| {
         let saved = (it.bytes > 0).then(|| it.bytes_saved as f64 / it.bytes as f64);
-        vec![text(&it.name), number(it.requests), bytes(it.bytes), bytes(it.bytes_saved), percent(saved)]
+        vec![
+            text(&it.name),
+            format_number(it.requests),
+            format_bytes(it.bytes),
+            format_bytes(it.bytes_saved),
+            format_percent(saved),
+        ]
     };
     let columns = [
         Column::Head("Server"),
@@ -135,56 +151,56 @@ fn statistic(name: &str, value: &str, note: &str) -> Markup {
     format!("<div><dt>{name}</dt><dd>{value}</dd><dd class=note>{note}</dd></div>")
 }
 
-fn statistics(view: &View<'_>) -> Markup {
+fn statistics_section(view: &View<'_>) -> Markup {
     let (cache, history) = (&view.status.cache, &view.status.site.history);
     let time = |sums: &TrafficTotals| match sums.time_saved() {
-        Some(time) if time.as_secs() > 0 => format!("about {} of download time", duration(time)),
+        Some(time) if time.as_secs() > 0 => format!("about {} of download time", format_duration(time)),
         _ => "of upstream traffic".into(),
     };
     let today = &history.today;
     let mut out = Markup::from("<dl>");
-    out += &statistic("Saved today", &bytes(today.bytes_saved), &time(today));
-    out += &statistic("Saved in total", &bytes(history.total.bytes_saved), &time(&history.total));
-    let asked = format!("of {} today", plural(today.hits + today.misses, "request"));
-    out += &statistic("Hits by request", &percent(today.hit_ratio()), &asked);
-    let sent = format!("of {} today", bytes(today.bytes_to_clients));
-    out += &statistic("Hits by byte", &percent(today.byte_hit_ratio()), &sent);
+    out += &statistic("Saved today", &format_bytes(today.bytes_saved), &time(today));
+    out += &statistic("Saved in total", &format_bytes(history.total.bytes_saved), &time(&history.total));
+    let asked = format!("of {} today", pluralise(today.hits + today.misses, "request"));
+    out += &statistic("Hits by request", &format_percent(today.hit_ratio()), &asked);
+    let sent = format!("of {} today", format_bytes(today.bytes_to_clients));
+    out += &statistic("Hits by byte", &format_percent(today.byte_hit_ratio()), &sent);
     let fill = format!(
         "<meter min=0 max={1} value={0} aria-label=\"Cache usage\"></meter> of {2}{3}",
         cache.bytes,
         cache.limit_bytes.max(1),
-        bytes(cache.limit_bytes),
-        cache.shares(bytes).map(|shares| format!(": {shares}")).unwrap_or_default(),
+        format_bytes(cache.limit_bytes),
+        cache.shares(format_bytes).map(|shares| format!(": {shares}")).unwrap_or_default(),
     );
-    out += &statistic("Cached on this node", &bytes(cache.bytes), &fill);
-    out += &statistic("Objects on this node", &number(cache.objects), "packages, metadata and images");
+    out += &statistic("Cached on this node", &format_bytes(cache.bytes), &fill);
+    out += &statistic("Objects on this node", &format_number(cache.objects), "packages, metadata and images");
     let nodes = &view.status.site.nodes;
     if nodes.len() > 1 {
         let (objects, stored) = nodes.iter().fold((0, 0), |(o, b), node| (o + node.objects, b + node.bytes));
-        let note = format!("{} on {}", plural(objects, "object"), plural(nodes.len() as u64, "node"));
-        out += &statistic("Cached in the site", &bytes(stored), &note);
+        let note = format!("{} on {}", pluralise(objects, "object"), pluralise(nodes.len() as u64, "node"));
+        out += &statistic("Cached in the site", &format_bytes(stored), &note);
     }
     out + "</dl>"
 }
 
-fn downloads(view: &View<'_>) -> Markup {
+fn downloads_section(view: &View<'_>) -> Markup {
     use Column::{Head, Number, Text};
     let row = |(node, download): &(&str, &Download)| {
         let (done, bar) = match download.total.filter(|total| *total > 0) {
             Some(total) => (
-                format!("{} of {}", bytes(download.bytes), bytes(total)),
+                format!("{} of {}", format_bytes(download.bytes), format_bytes(total)),
                 format!("<progress max={total} value={} aria-label=\"Progress\"></progress>", download.bytes),
             ),
-            None => (bytes(download.bytes), Markup::new()),
+            None => (format_bytes(download.bytes), Markup::new()),
         };
         let mut row = vec![
-            file(&download.url),
+            file_cell(&download.url),
             format!("{bar} {done}"),
-            format!("{}/s", bytes(download.rate)),
-            number(download.readers),
-            source(download),
+            format!("{}/s", format_bytes(download.rate)),
+            format_number(download.readers),
+            download_source_cell(download),
         ];
-        row.extend(at(view, node));
+        row.extend(node_cell(view, node));
         row
     };
     let mut columns = vec![Head("File"), Text("So far"), Number("Rate"), Number("Readers"), Text("From")];
@@ -193,46 +209,48 @@ fn downloads(view: &View<'_>) -> Markup {
 }
 
 /// Returns the node's name for a table cell, or `None` if the site has only one node.
-fn at(view: &View<'_>, node: &str) -> Option<Markup> {
+fn node_cell(view: &View<'_>, node: &str) -> Option<Markup> {
     view.status.has_peers().then(|| text(node))
 }
 
 /// Renders a download's source, with a label unless the source is upstream.
-fn source(download: &Download) -> Markup {
+fn download_source_cell(download: &Download) -> Markup {
     match download.origin() {
         (host, "upstream") => text(host),
-        (host, what) => format!("{} <small>{what}</small>", Escaped(host)),
+        (host, what) => format!("{} <small>{what}</small>", HtmlEscaped(host)),
     }
 }
 
 /// Renders a URL as its file name, followed by the directory in small print.
-fn file(url: &str) -> Markup {
+fn file_cell(url: &str) -> Markup {
     let url = url.split('?').next().unwrap_or_default();
     match url.rsplit_once('/') {
         Some((dir, name)) if !name.is_empty() => {
-            format!("{}<small>{}/</small>", Escaped(name), Escaped(dir))
+            format!("{}<small>{}/</small>", HtmlEscaped(name), HtmlEscaped(dir))
         }
         _ => text(url),
     }
 }
 
-fn nodes(view: &View<'_>) -> Markup {
+fn nodes_section(view: &View<'_>) -> Markup {
     use Column::{Head, Number, Text};
     let own = &view.status.node.id;
     let row = |node: &Member| {
         let name = match (node.id == *own, node.address.is_empty()) {
-            (true, _) => format!("{} <small>this node</small>", Escaped(&node.name)),
+            (true, _) => format!("{} <small>this node</small>", HtmlEscaped(&node.name)),
             (false, true) => text(&node.name),
-            (false, false) => format!("<a href=\"http://{}/-/\">{}</a>", Escaped(&node.address), Escaped(&node.name)),
+            (false, false) => {
+                format!("<a href=\"http://{}/-/\">{}</a>", HtmlEscaped(&node.address), HtmlEscaped(&node.name))
+            }
         };
-        let state = format!("<span class=\"state {0}\">{0}</span>", Escaped(&node.state));
+        let state = format!("<span class=\"state {0}\">{0}</span>", HtmlEscaped(&node.state));
         vec![
             name,
             state,
             text(&node.address),
-            bytes(node.bytes),
-            number(node.objects),
-            percent(Some(node.load)),
+            format_bytes(node.bytes),
+            format_number(node.objects),
+            format_percent(Some(node.load)),
             node.round_trip_ms.map_or_else(|| "–".into(), |ms| format!("{ms:.1} ms")),
         ]
     };
@@ -250,14 +268,14 @@ fn nodes(view: &View<'_>) -> Markup {
     table("Nodes of the site", &columns, &members.into_iter().map(row).collect::<Vec<_>>())
 }
 
-fn popular(view: &View<'_>) -> Markup {
-    let copies = |copies: u64| if copies == 0 { "–".into() } else { number(copies) };
+fn popular_section(view: &View<'_>) -> Markup {
+    let copies = |copies: u64| if copies == 0 { "–".into() } else { format_number(copies) };
     let row = |p: &PopularPackage| vec![text(&p.name), format!("{:.0}", p.demand.max(1.0)), copies(p.copies)];
     let columns = [Column::Head("Package"), Column::Number("Requests"), Column::Number("Copies")];
     table("Popular packages", &columns, &view.status.popular.iter().map(row).collect::<Vec<_>>())
 }
 
-fn repositories(view: &View<'_>) -> Markup {
+fn repositories_section(view: &View<'_>) -> Markup {
     use Column::{Head, Number, Text};
     let node = &view.status.node.address;
     let row = |repo: &Repo| {
@@ -265,19 +283,21 @@ fn repositories(view: &View<'_>) -> Markup {
         // A repository that is not configured is named by its URL.
         let here = match repo.name.contains('/') {
             true => text(&repo.name),
-            false => format!("{0}<small>http://{1}/{0}/</small>", Escaped(&repo.name), Escaped(node)),
+            false => format!("{0}<small>http://{1}/{0}/</small>", HtmlEscaped(&repo.name), HtmlEscaped(node)),
         };
         let from = match (&repo.metalink, repo.upstreams.as_slice()) {
-            (Some(metalink), all) => format!("{} listed by {}", plural(all.len() as u64, "mirror"), Escaped(metalink)),
+            (Some(metalink), all) => {
+                format!("{} listed by {}", pluralise(all.len() as u64, "mirror"), HtmlEscaped(metalink))
+            }
             (None, [first]) => text(first),
-            (None, [first, rest @ ..]) => format!("{} and {} more", Escaped(first), rest.len()),
+            (None, [first, rest @ ..]) => format!("{} and {} more", HtmlEscaped(first), rest.len()),
             (None, []) => "–".into(),
         };
-        let known = if repo.is_read() { number(repo.packages()) } else { "–".into() };
+        let known = if repo.is_read() { format_number(repo.packages()) } else { "–".into() };
         vec![
             here,
             made.map_or_else(|| "–".into(), Timestamp::local_minute),
-            made.map_or_else(|| "–".into(), |made| duration(view.now.since(made))),
+            made.map_or_else(|| "–".into(), |made| format_duration(view.now.since(made))),
             known,
             from,
         ]
@@ -286,20 +306,20 @@ fn repositories(view: &View<'_>) -> Markup {
     table("Repositories", &columns, &view.status.site_repos().into_iter().map(row).collect::<Vec<_>>())
 }
 
-fn prefetchers(view: &View<'_>) -> Markup {
-    let one = |(node, it): (&str, &Prefetcher)| match at(view, node) {
-        Some(node) => format!("<h3>{node}</h3>{}", prefetcher(it)),
-        None => prefetcher(it),
+fn prefetchers_section(view: &View<'_>) -> Markup {
+    let one = |(node, it): (&str, &Prefetcher)| match node_cell(view, node) {
+        Some(node) => format!("<h3>{node}</h3>{}", prefetcher_summary(it)),
+        None => prefetcher_summary(it),
     };
     view.status.site_prefetchers().into_iter().map(one).collect()
 }
 
-fn prefetcher(prefetcher: &Prefetcher) -> Markup {
+fn prefetcher_summary(prefetcher: &Prefetcher) -> Markup {
     let current = prefetcher.current.as_ref().map_or_else(String::new, |current| {
         let left = prefetcher.seconds_left.map_or_else(String::new, |seconds| {
-            format!(", {} left", duration(std::time::Duration::from_secs(seconds)))
+            format!(", {} left", format_duration(std::time::Duration::from_secs(seconds)))
         });
-        format!("<p>{} at {}/s{left}</p>", file(&current.url), bytes(current.rate))
+        format!("<p>{} at {}/s{left}</p>", file_cell(&current.url), format_bytes(current.rate))
     });
     let missing = prefetcher.missing.iter().take(10).map(|missing| format!("<li>{}</li>", text(missing)));
     let missing: String = missing.collect();
@@ -311,13 +331,13 @@ fn prefetcher(prefetcher: &Prefetcher) -> Markup {
         "<p><progress max={} value={} aria-label=\"Packages present\"></progress> {} of {} selected packages are cached; {}.</p>{current}{missing}",
         prefetcher.wanted.max(1),
         prefetcher.present,
-        number(prefetcher.present),
-        number(prefetcher.wanted),
+        format_number(prefetcher.present),
+        format_number(prefetcher.wanted),
         text(&prefetcher.doing)
     )
 }
 
-fn unreachable(view: &View<'_>) -> Markup {
+fn unreachable_section(view: &View<'_>) -> Markup {
     let row = |host: &String| {
         let (host, why) = host.split_once(": ").unwrap_or((host, ""));
         vec![text(host), text(why)]
@@ -326,11 +346,11 @@ fn unreachable(view: &View<'_>) -> Markup {
     table("Unreachable servers", &columns, &view.health.unreachable.iter().map(row).collect::<Vec<_>>())
 }
 
-fn errors(view: &View<'_>) -> Markup {
+fn errors_section(view: &View<'_>) -> Markup {
     let row = |(node, failure): &(&str, &Failure)| {
-        let ago = format!("{} ago", duration(view.now.since(failure.at)));
-        let at = at(view, node).map_or_else(Markup::new, |node| format!("<small>at {node}</small>"));
-        vec![file(&failure.what) + &at, text(&failure.why), number(failure.times), ago]
+        let ago = format!("{} ago", format_duration(view.now.since(failure.at)));
+        let at = node_cell(view, node).map_or_else(Markup::new, |node| format!("<small>at {node}</small>"));
+        vec![file_cell(&failure.what) + &at, text(&failure.why), format_number(failure.times), ago]
     };
     let columns = [Column::Head("Request"), Column::Text("Error"), Column::Number("Times"), Column::Number("Last")];
     let errors = view.status.site_errors();
@@ -338,16 +358,16 @@ fn errors(view: &View<'_>) -> Markup {
 }
 
 /// Renders the chart's data as a table, which is also accessible to screen readers.
-fn traffic(view: &View<'_>) -> Markup {
+fn traffic_section(view: &View<'_>) -> Markup {
     let row = |(at, sums): &(Timestamp, TrafficTotals)| {
         vec![
             at.local_minute(),
-            bytes(sums.bytes_to_clients),
-            bytes(sums.bytes_from_memory + sums.bytes_from_disk),
-            bytes(sums.bytes_from_peers),
-            bytes(sums.bytes_from_upstream),
-            number(sums.requests),
-            percent(sums.hit_ratio()),
+            format_bytes(sums.bytes_to_clients),
+            format_bytes(sums.bytes_from_memory + sums.bytes_from_disk),
+            format_bytes(sums.bytes_from_peers),
+            format_bytes(sums.bytes_from_upstream),
+            format_number(sums.requests),
+            format_percent(sums.hit_ratio()),
         ]
     };
     let columns = [

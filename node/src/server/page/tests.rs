@@ -1,6 +1,6 @@
 use super::markup::ROWS_MAX;
 use super::*;
-use crate::telemetry::history::{History, Span};
+use crate::telemetry::history::{History, TimeSpan};
 use crate::telemetry::status::{
     Client, ExplainedFile, Failure, Lookup, PopularPackage, Reason, RefusedClient, Repo, Request,
 };
@@ -9,7 +9,7 @@ const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
 fn rendered(status: &Status, health: &Health) -> Markup {
     let hours = [(NOW, TrafficTotals { bytes_from_disk: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
-    overview(&View { status, health, hours: &hours, now: NOW })
+    overview_page(&View { status, health, hours: &hours, now: NOW })
 }
 
 #[test]
@@ -126,9 +126,9 @@ fn nothing_that_came_from_outside_is_markup_and_nothing_is_loaded_from_elsewhere
         let found = Ok(Explanation { name: evil.into(), found, more: 1 });
         [
             rendered(&status, &health),
-            clients(&status, evil),
-            why(&status, evil, &found, NOW),
-            why(&status, evil, &Err(Fault::bad_request(evil)), NOW),
+            clients_page(&status, evil),
+            explanation_page(&status, evil, &found, NOW),
+            explanation_page(&status, evil, &Err(Fault::bad_request(evil)), NOW),
         ]
     };
     for page in pages {
@@ -156,11 +156,11 @@ fn an_event_is_bounded_and_has_every_section_of_the_page() {
     let view = View { status: &status, health: &health, hours: &[], now: NOW };
     let mut history = History::default();
     history.record(NOW, TrafficTotals::default());
-    let json = event(&view, &history.recent(Span::Hour, NOW));
+    let json = update_event(&view, &history.recent(TimeSpan::Hour, NOW));
     assert!(json.len() < 512 * 1024, "{}", json.len());
     assert!(!json.contains('\n'), "an event is one line");
     let parsed: serde_json::Value = serde_json::from_str(&json).unwrap();
-    let page = overview(&view);
+    let page = overview_page(&view);
     for (id, body) in parsed["sections"].as_object().unwrap() {
         assert!(page.contains(&format!("id={id}")) && page.contains(body.as_str().unwrap()), "{id}");
     }
@@ -172,7 +172,7 @@ fn the_recipes_are_for_the_node_as_the_reader_reached_it() {
     let mut status = Status::example();
     let discovered = Repo { name: "http://example.org/debian/".into(), ..status.repos[0].clone() };
     status.repos.push(discovered);
-    let page = clients(&status, "lab1.example.org:3142");
+    let page = clients_page(&status, "lab1.example.org:3142");
     assert!(!page.contains("3142/http:"), "{page}");
     for text in [
         "<code>curl -fsS --connect-timeout 5 http://lab1.example.org:3142/-/setup | sudo sh</code>",

@@ -16,24 +16,24 @@ use tokio::net::{TcpListener, TcpStream};
 use super::*;
 use crate::cluster::description::decode;
 use crate::cluster::transfer::{
-    self, FinishedTransfer, GrowingTransfer, KnownContent, ObjectRequest, PeerResponse, TransferError,
+    self, FinishedTransfer, KnownContent, ObjectRequest, PartialTransfer, PeerResponse, TransferError,
     TransferErrorKind, TransferTimeouts,
 };
 use crate::content::{Algorithm, Digest, Url};
 use crate::family::Class;
 use crate::fetch::tests::services_in;
-use crate::fetch::{Download, HELD_BACK_BYTES, NewDownload, Source};
+use crate::fetch::{Download, DownloadSource, HELD_BACK_BYTES, NewDownload};
 use crate::os::clock::Timestamp;
 use crate::store::{Head, ObjectPlan, Store};
 use crate::upstream::{self, Upstreams};
 
 const PEER: NodeId = NodeId([1; 16]);
 const OTHER: NodeId = NodeId([2; 16]);
-const A: &str = "http://example.org/a.rpm";
-const G: usize = GROUP as usize;
+const URL_A: &str = "http://example.org/a.rpm";
+const GROUP_LEN: usize = GROUP_BYTES as usize;
 
 /// No test waits for it: what takes so long has failed.
-const LONG: Duration = Duration::from_secs(600);
+const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn content(len: usize) -> Vec<u8> {
     (0..len).map(|i| (i * 37 % 241) as u8 ^ (i >> 16) as u8).collect()
@@ -51,10 +51,13 @@ struct Node {
 
 impl Node {
     fn new(dir: &TempDir) -> Self {
-        Self::with(dir, Limits { request: LONG, stall: LONG, ..Limits::default() })
+        Self::with_limits(
+            dir,
+            TransferLimits { request: LONG_TIMEOUT, stall: LONG_TIMEOUT, ..TransferLimits::default() },
+        )
     }
 
-    fn with(dir: &TempDir, limits: Limits) -> Self {
+    fn with_limits(dir: &TempDir, limits: TransferLimits) -> Self {
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
         let services = services_in(dir, &clock);
         let (store, upstreams, telemetry) =
@@ -65,11 +68,11 @@ impl Node {
     }
 
     fn put(&self, content: &[u8]) -> Arc<Entry> {
-        let growing = self.store.begin(plan(A, Some(content.len()))).unwrap();
-        growing.write_at(0, content).unwrap();
-        growing.hash_available().unwrap();
-        growing.seal(content.len() as u64).unwrap();
-        growing.publish().unwrap()
+        let partial = self.store.begin_object(plan(URL_A, Some(content.len()))).unwrap();
+        partial.write_at(0, content).unwrap();
+        partial.hash_available().unwrap();
+        partial.seal(content.len() as u64).unwrap();
+        partial.publish().unwrap()
     }
 
     /// Begins a download; the test is the server at the other end of the stream.
@@ -90,7 +93,7 @@ impl Node {
         keep: bool,
     ) -> (Arc<Download>, TcpStream) {
         let url = origin.url();
-        let timeout = upstream::Timeouts { connect: LONG, head: LONG, stall: LONG };
+        let timeout = upstream::Timeouts { connect: LONG_TIMEOUT, head: LONG_TIMEOUT, stall: LONG_TIMEOUT };
         let request = upstream::Request {
             method: Method::GET,
             url: url.clone(),
@@ -100,10 +103,10 @@ impl Node {
         };
         let (response, server) = tokio::join!(self.upstreams.fetch(request), origin.upstream_response(total));
         let plan = ObjectPlan { digest, ..plan(url.as_str(), total) };
-        let source = Source::Upstream(Box::new(response.unwrap()));
+        let source = DownloadSource::Upstream(Box::new(response.unwrap()));
         let mut new_download = NewDownload::new(plan, source, vec![url], HeaderMap::new());
         new_download.options.keep = keep;
-        let Ok(download) = self.fetcher.start(new_download) else { panic!("not begun") };
+        let Ok(download) = self.fetcher.start_download(new_download) else { panic!("not begun") };
         (download, server)
     }
 
@@ -123,7 +126,8 @@ impl Node {
         &self,
         request: ObjectRequest,
     ) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>, TransferOutcome) {
-        let ((pieces, end), ended) = self.send_request(request, async |reply| drain(finished(reply)).await).await;
+        let ((pieces, end), ended) =
+            self.send_request(request, async |reply| receive_all(expect_finished(reply)).await).await;
         (pieces, end, ended)
     }
 }
@@ -174,19 +178,24 @@ fn plan(url: &str, total: Option<usize>) -> ObjectPlan {
 }
 
 fn long_timeouts() -> TransferTimeouts {
-    TransferTimeouts { first_byte: LONG, stall: LONG }
+    TransferTimeouts { first_byte: LONG_TIMEOUT, stall: LONG_TIMEOUT }
 }
 
 fn object_request(url: &str) -> ObjectRequest {
     let key = Url::parse(url).unwrap().key_hash();
-    ObjectRequest { key: Key(key.0), known: KnownContent::Nothing, want: Want::Content, spans: Vec::new() }
+    ObjectRequest {
+        key: Key(key.0),
+        known_content: KnownContent::Nothing,
+        want: RequestedPart::Content,
+        spans: Vec::new(),
+    }
 }
 
 fn spans(ranges: &[Range<usize>]) -> Vec<Span> {
     ranges.iter().map(|range| Span { start: range.start as u64, end: range.end as u64 }).collect()
 }
 
-fn finished<S>(reply: Result<PeerResponse<S>, TransferError>) -> FinishedTransfer<S> {
+fn expect_finished<S>(reply: Result<PeerResponse<S>, TransferError>) -> FinishedTransfer<S> {
     match reply {
         Ok(PeerResponse::Finished(incoming)) => incoming,
         Ok(_) => panic!("not finished"),
@@ -194,18 +203,18 @@ fn finished<S>(reply: Result<PeerResponse<S>, TransferError>) -> FinishedTransfe
     }
 }
 
-fn growing<S>(reply: Result<PeerResponse<S>, TransferError>) -> GrowingTransfer<S> {
+fn expect_partial<S>(reply: Result<PeerResponse<S>, TransferError>) -> PartialTransfer<S> {
     match reply {
-        Ok(PeerResponse::Growing(following)) => following,
+        Ok(PeerResponse::Partial(following)) => following,
         Ok(_) => panic!("not growing"),
         Err(failure) => panic!("{failure}"),
     }
 }
 
-async fn drain(mut incoming: FinishedTransfer<DuplexStream>) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>) {
+async fn receive_all(mut incoming: FinishedTransfer<DuplexStream>) -> (Vec<(u64, Vec<u8>)>, Result<(), TransferError>) {
     let mut pieces = Vec::new();
     loop {
-        match incoming.next().await {
+        match incoming.next_chunk().await {
             Ok(Some((offset, bytes))) => pieces.push((offset, bytes.to_vec())),
             Ok(None) => return (pieces, Ok(())),
             Err(failure) => return (pieces, Err(failure)),
@@ -214,37 +223,40 @@ async fn drain(mut incoming: FinishedTransfer<DuplexStream>) -> (Vec<(u64, Vec<u
 }
 
 /// Reads a growing object until so many bytes of it have come.
-async fn follow_until(following: &mut GrowingTransfer<DuplexStream>, got: &mut Vec<u8>, length: usize) {
+async fn follow_until(following: &mut PartialTransfer<DuplexStream>, got: &mut Vec<u8>, length: usize) {
     while got.len() < length {
-        let (offset, bytes) = following.next().await.unwrap().unwrap();
+        let (offset, bytes) = following.next_chunk().await.unwrap().unwrap();
         assert_eq!(offset, got.len() as u64);
         got.extend_from_slice(&bytes);
     }
     assert_eq!(got.len(), length);
 }
 
-fn joined(pieces: &[(u64, Vec<u8>)]) -> Vec<u8> {
+fn concatenate(pieces: &[(u64, Vec<u8>)]) -> Vec<u8> {
     pieces.iter().flat_map(|(_, bytes)| bytes.clone()).collect()
 }
 
 #[tokio::test]
 async fn what_is_stored_comes_whole_and_is_described() {
-    for len in [0, 1, G - 1, G, G + 1, 3 * G + 5, 9 * G] {
+    for len in [0, 1, GROUP_LEN - 1, GROUP_LEN, GROUP_LEN + 1, 3 * GROUP_LEN + 5, 9 * GROUP_LEN] {
         let dir = tempfile::tempdir().unwrap();
         let (node, content) = (Node::new(&dir), content(len));
         let entry = node.put(&content);
         node.clock.advance(Duration::from_secs(7));
         let hear = async |reply| {
-            let incoming = finished(reply);
-            let told = incoming.finished().clone();
-            (told, drain(incoming).await)
+            let incoming = expect_finished(reply);
+            let told = incoming.object().clone();
+            (told, receive_all(incoming).await)
         };
-        let ((told, (pieces, end)), ended) = node.send_request(object_request(A), hear).await;
-        assert_eq!((joined(&pieces) == content, end, ended), (true, Ok(()), TransferOutcome::Sent), "{len}");
+        let ((told, (pieces, end)), ended) = node.send_request(object_request(URL_A), hear).await;
+        assert_eq!((concatenate(&pieces) == content, end, ended), (true, Ok(()), TransferOutcome::Sent), "{len}");
         assert_eq!((told.object, told.size), (entry.object.0, len as u64));
         assert_eq!((told.stored_age, told.confirmed_age), (7000, 7000));
         let described = decode(&entry.key, &told.description).unwrap();
-        assert_eq!((described.url.as_str(), described.head, described.class), (A, entry.head.clone(), Class::Package));
+        assert_eq!(
+            (described.url.as_str(), described.head, described.class),
+            (URL_A, entry.head.clone(), Class::Package)
+        );
         assert_eq!(node.telemetry.traffic().bytes_to_peers, len as u64);
     }
 }
@@ -252,22 +264,28 @@ async fn what_is_stored_comes_whole_and_is_described() {
 #[tokio::test]
 async fn spans_come_in_whole_groups_with_and_without_the_list() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, content) = (Node::new(&dir), content(5 * G + 5));
+    let (node, content) = (Node::new(&dir), content(5 * GROUP_LEN + 5));
     let entry = node.put(&content);
-    let (list, _) = node.send_request(object_request(A), async |reply| finished(reply).list().clone()).await;
+    let (list, _) =
+        node.send_request(object_request(URL_A), async |reply| expect_finished(reply).group_list().clone()).await;
     let cases: [(&[Range<usize>], &[usize]); 5] = [
         (std::slice::from_ref(&(0..1)), &[0]),
-        (&[G - 1..G + 1, 5 * G..usize::MAX], &[0, 1, 5]),
-        (&[4 * G..4 * G + 1, 2 * G..3 * G], &[2, 4]),
-        (std::slice::from_ref(&(3 * G..3 * G)), &[]),
-        (std::slice::from_ref(&(6 * G..7 * G)), &[]),
+        (&[GROUP_LEN - 1..GROUP_LEN + 1, 5 * GROUP_LEN..usize::MAX], &[0, 1, 5]),
+        (&[4 * GROUP_LEN..4 * GROUP_LEN + 1, 2 * GROUP_LEN..3 * GROUP_LEN], &[2, 4]),
+        (std::slice::from_ref(&(3 * GROUP_LEN..3 * GROUP_LEN)), &[]),
+        (std::slice::from_ref(&(6 * GROUP_LEN..7 * GROUP_LEN)), &[]),
     ];
     for (ranges, groups) in cases {
-        for known in [KnownContent::Nothing, KnownContent::Object(entry.object), KnownContent::List(list.clone())] {
-            let request = ObjectRequest { known, spans: spans(ranges), ..object_request(A) };
+        for known in [KnownContent::Nothing, KnownContent::Object(entry.object), KnownContent::GroupList(list.clone())]
+        {
+            let request = ObjectRequest { known_content: known, spans: spans(ranges), ..object_request(URL_A) };
             let (pieces, end, ended) = node.receive(request).await;
-            let group =
-                |index: &usize| ((index * G) as u64, content[index * G..((index + 1) * G).min(content.len())].to_vec());
+            let group = |index: &usize| {
+                (
+                    (index * GROUP_LEN) as u64,
+                    content[index * GROUP_LEN..((index + 1) * GROUP_LEN).min(content.len())].to_vec(),
+                )
+            };
             let wanted: Vec<_> = groups.iter().map(group).collect();
             assert_eq!((pieces == wanted, end, ended), (true, Ok(()), TransferOutcome::Sent), "{ranges:?}");
         }
@@ -278,8 +296,8 @@ async fn spans_come_in_whole_groups_with_and_without_the_list() {
 async fn of_the_head_alone_nothing_follows() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(&dir);
-    let entry = node.put(&content(3 * G));
-    let head = ObjectRequest { want: Want::Head, ..object_request(A) };
+    let entry = node.put(&content(3 * GROUP_LEN));
+    let head = ObjectRequest { want: RequestedPart::Head, ..object_request(URL_A) };
     let (reply, ended) = node.send_request(head, async |reply| reply).await;
     let Ok(PeerResponse::Head(told)) = reply else { panic!("{reply:?}") };
     assert_eq!((told.object, told.size, ended), (entry.object.0, entry.size, TransferOutcome::Sent));
@@ -287,11 +305,11 @@ async fn of_the_head_alone_nothing_follows() {
 
     let origin = Origin::start().await;
     let (_flight, _server) = node.start_download(&origin, Some(5), None).await;
-    let head = ObjectRequest { want: Want::Head, ..object_request(origin.url().as_str()) };
+    let head = ObjectRequest { want: RequestedPart::Head, ..object_request(origin.url().as_str()) };
     let (reply, ended) = node.send_request(head, async |reply| reply).await;
-    assert!(matches!(reply, Ok(PeerResponse::GrowingHead(GrowingObject { total: Some(5), .. }))), "{reply:?}");
+    assert!(matches!(reply, Ok(PeerResponse::PartialHead(PartialObjectInfo { total: Some(5), .. }))), "{reply:?}");
     assert_eq!(ended, TransferOutcome::Sent);
-    node.fetcher.handles().downloads.suspend_all().await;
+    node.fetcher.services().downloads.suspend_all().await;
 }
 
 #[tokio::test]
@@ -299,7 +317,7 @@ async fn what_is_not_here_is_not_fetched() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin) = (Node::new(&dir), Origin::start().await);
     node.put(&content(5));
-    let another = ObjectRequest { known: KnownContent::Object(ObjectId([9; 32])), ..object_request(A) };
+    let another = ObjectRequest { known_content: KnownContent::Object(ObjectId([9; 32])), ..object_request(URL_A) };
     for request in [object_request(origin.url().as_str()), another] {
         let (reply, ended) = node.send_request(request, async |reply| reply).await;
         assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
@@ -310,32 +328,32 @@ async fn what_is_not_here_is_not_fetched() {
 
 #[tokio::test]
 async fn a_download_is_followed_while_it_comes() {
-    for (total, part) in [(Some(2 * G), None), (None, None), (Some(2 * G), Some(G + 7))] {
+    for (total, part) in [(Some(2 * GROUP_LEN), None), (None, None), (Some(2 * GROUP_LEN), Some(GROUP_LEN + 7))] {
         let dir = tempfile::tempdir().unwrap();
-        let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(2 * G));
+        let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(2 * GROUP_LEN));
         let (download, mut server) = node.start_download(&origin, total, None).await;
         let spans = part.map_or_else(Vec::new, |end| spans(std::slice::from_ref(&(0..end))));
         let request = ObjectRequest { spans, ..object_request(origin.url().as_str()) };
-        let wanted = part.unwrap_or(2 * G);
+        let wanted = part.unwrap_or(2 * GROUP_LEN);
         let hear = async |reply| {
-            let (mut following, mut got) = (growing(reply), Vec::new());
-            let told = following.growing().clone();
+            let (mut following, mut got) = (expect_partial(reply), Vec::new());
+            let told = following.object().clone();
             assert_eq!(told.total, total.map(|total| total as u64));
             assert_eq!(decode(&download.key(), &told.description).unwrap().head, download.plan().head);
             // Each step is asked for only after the one before has come: it is not told at the end only.
-            for (from, to) in [(0, 5), (5, G), (G, G + 7), (G + 7, 2 * G)] {
+            for (from, to) in [(0, 5), (5, GROUP_LEN), (GROUP_LEN, GROUP_LEN + 7), (GROUP_LEN + 7, 2 * GROUP_LEN)] {
                 send(&mut server, &content[from..to], total).await;
                 follow_until(&mut following, &mut got, to.min(wanted)).await;
             }
             send(&mut server, &[], total).await;
             drop(server);
-            assert_eq!(following.next().await, Ok(None));
+            assert_eq!(following.next_chunk().await, Ok(None));
             assert!(got == content[..wanted]);
             following.completed()
         };
         let (completed, ended) = node.send_request(request, hear).await;
         assert_eq!(ended, TransferOutcome::Sent);
-        download.completed().await;
+        download.wait_for_completion().await;
         let entry = download.entry().unwrap();
         // A request for a part does not wait for the rest.
         assert_eq!(completed, part.is_none().then_some((entry.object, entry.size)), "{total:?}");
@@ -347,19 +365,19 @@ async fn a_download_is_followed_while_it_comes() {
 #[tokio::test]
 async fn nothing_of_a_wrong_end_is_passed_on() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(3 * G));
+    let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(3 * GROUP_LEN));
     let digest = Digest::new(Algorithm::Sha256, &[7; 32]);
     let (download, mut server) = node.start_download(&origin, Some(content.len()), digest).await;
     let hear = async |reply| {
-        let (mut following, mut got) = (growing(reply), Vec::new());
+        let (mut following, mut got) = (expect_partial(reply), Vec::new());
         server.write_all(&content).await.unwrap();
         follow_until(&mut following, &mut got, content.len() - HELD_BACK_BYTES as usize).await;
-        (following.next().await, got)
+        (following.next_chunk().await, got)
     };
     let ((end, got), ended) = node.send_request(object_request(origin.url().as_str()), hear).await;
     assert_eq!(end, Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }));
-    assert_eq!((got == content[..got.len()], ended), (true, TransferOutcome::BrokenOff));
-    download.completed().await;
+    assert_eq!((got == content[..got.len()], ended), (true, TransferOutcome::Interrupted));
+    download.wait_for_completion().await;
     assert!(download.entry().is_none());
 }
 
@@ -369,16 +387,16 @@ async fn a_download_that_breaks_off_says_so() {
     let (node, origin) = (Node::new(&dir), Origin::start().await);
     let (_flight, mut server) = node.start_download(&origin, Some(100), None).await;
     let hear = async |reply| {
-        let mut following = growing(reply);
+        let mut following = expect_partial(reply);
         server.write_all(b"abc").await.unwrap();
         follow_until(&mut following, &mut Vec::new(), 3).await;
-        node.fetcher.handles().downloads.suspend_all().await;
-        following.next().await
+        node.fetcher.services().downloads.suspend_all().await;
+        following.next_chunk().await
     };
     let (end, ended) = node.send_request(object_request(origin.url().as_str()), hear).await;
     assert_eq!(
         (end, ended),
-        (Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }), TransferOutcome::BrokenOff)
+        (Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }), TransferOutcome::Interrupted)
     );
 }
 
@@ -386,11 +404,11 @@ async fn a_download_that_breaks_off_says_so() {
 async fn a_download_that_is_about_to_begin_is_waited_for() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(&dir);
-    let expectation = node.fetcher.handles().downloads.announce(Url::parse(A).unwrap().key_hash());
+    let expectation = node.fetcher.services().downloads.announce_pending(Url::parse(URL_A).unwrap().key_hash());
     let (mine, theirs) = duplex(1024);
     // The peer is told again and again that the node is alive: it does not give up.
-    let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, stall: LONG };
-    let wanted = object_request(A);
+    let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, stall: LONG_TIMEOUT };
+    let wanted = object_request(URL_A);
     let disappointed = async {
         tokio::time::sleep(KEEP_ALIVE_INTERVAL * 100).await;
         drop(expectation);
@@ -407,22 +425,22 @@ async fn a_download_that_is_about_to_begin_is_waited_for() {
 #[tokio::test]
 async fn there_is_an_end_to_what_is_done_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let all = Limits { transfers: 1, request: LONG, stall: LONG, ..Limits::default() };
-    let to_one = Limits { transfers: 2, transfers_per_peer: 1, ..all };
+    let all = TransferLimits { transfers: 1, request: LONG_TIMEOUT, stall: LONG_TIMEOUT, ..TransferLimits::default() };
+    let to_one = TransferLimits { transfers: 2, transfers_per_peer: 1, ..all };
     for (limits, busy_for_others) in [(all, true), (to_one, false)] {
-        let node = Node::with(&dir, limits);
-        node.put(&content(9 * G));
+        let node = Node::with_limits(&dir, limits);
+        node.put(&content(9 * GROUP_LEN));
         // This one stays: nobody reads what it sends.
         let (mut mine, theirs) = duplex(16 * 1024);
         let first = node.service.serve(PEER, theirs);
         let mut first = Box::pin(first);
         assert!(first.as_mut().now_or_never().is_none(), "no question has come");
         let get = GetRequest {
-            key: object_request(A).key,
-            known: None,
-            want: Want::Content,
-            list: true,
-            spans: wire::BoundedVec::of([]),
+            key: object_request(URL_A).key,
+            known_object: None,
+            want: RequestedPart::Content,
+            needs_group_list: true,
+            spans: wire::BoundedVec::truncated([]),
         };
         mine.write_all(&get.encode()).await.unwrap();
         let sends = async {
@@ -435,7 +453,7 @@ async fn there_is_an_end_to_what_is_done_at_once() {
         }
         for (peer, busy) in [(PEER, true), (OTHER, busy_for_others)] {
             let (mine, theirs) = duplex(16 * 1024);
-            let wanted = ObjectRequest { want: Want::Head, ..object_request(A) };
+            let wanted = ObjectRequest { want: RequestedPart::Head, ..object_request(URL_A) };
             let (reply, ended) = tokio::join!(
                 transfer::send_request(OTHER, mine, &wanted, long_timeouts()),
                 node.service.serve(peer, theirs)
@@ -445,7 +463,7 @@ async fn there_is_an_end_to_what_is_done_at_once() {
         }
         // A client that leaves makes room, however it leaves.
         drop(first);
-        let (_, end, ended) = node.receive(object_request(A)).await;
+        let (_, end, ended) = node.receive(object_request(URL_A)).await;
         assert_eq!((end, ended), (Ok(()), TransferOutcome::Sent));
         node.store.close();
     }
@@ -454,14 +472,14 @@ async fn there_is_an_end_to_what_is_done_at_once() {
 #[tokio::test(start_paused = true)]
 async fn nobody_is_waited_for_without_end() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::with(&dir, Limits::default());
-    node.put(&content(9 * G));
+    let node = Node::with_limits(&dir, TransferLimits::default());
+    node.put(&content(9 * GROUP_LEN));
     let get = GetRequest {
-        key: object_request(A).key,
-        known: None,
-        want: Want::Content,
-        list: true,
-        spans: wire::BoundedVec::of([]),
+        key: object_request(URL_A).key,
+        known_object: None,
+        want: RequestedPart::Content,
+        needs_group_list: true,
+        spans: wire::BoundedVec::truncated([]),
     };
     let request = get.encode();
     let (silent, theirs) = duplex(1024);
@@ -472,11 +490,11 @@ async fn nobody_is_waited_for_without_end() {
     assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::BadRequest);
     let (mut does_not_read, theirs) = duplex(1024);
     does_not_read.write_all(&request).await.unwrap();
-    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::Left);
+    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::PeerLeft);
     let (mut leaves, theirs) = duplex(1024);
     leaves.write_all(&request).await.unwrap();
     drop(leaves);
-    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::Left);
+    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::PeerLeft);
 }
 
 #[tokio::test]
@@ -502,13 +520,13 @@ async fn what_is_no_question_is_not_answered() {
 }
 
 /// Changes a byte of the only stored object of this length, as a failing disk would.
-fn flip(dir: &Path, length: u64, at: u64) -> u32 {
+fn corrupt_byte(dir: &Path, length: u64, at: u64) -> u32 {
     let mut flipped = 0;
     for entry in dir.read_dir().unwrap() {
         let path = entry.unwrap().path();
         let meta = path.symlink_metadata().unwrap();
         if meta.is_dir() {
-            flipped += flip(&path, length, at);
+            flipped += corrupt_byte(&path, length, at);
         } else if meta.len() == length {
             let file = File::options().read(true).write(true).open(path).unwrap();
             let mut byte = [0];
@@ -523,21 +541,21 @@ fn flip(dir: &Path, length: u64, at: u64) -> u32 {
 #[tokio::test]
 async fn damage_ends_the_stream_before_a_wrong_byte() {
     let dir = tempfile::tempdir().unwrap();
-    let (content, damaged) = (content(12 * G + 5), 9);
+    let (content, damaged) = (content(12 * GROUP_LEN + 5), 9);
     {
         let node = Node::new(&dir);
         node.put(&content);
         node.store.close();
     }
-    assert_eq!(flip(dir.path(), content.len() as u64, (damaged * G) as u64), 1);
+    assert_eq!(corrupt_byte(dir.path(), content.len() as u64, (damaged * GROUP_LEN) as u64), 1);
     let node = Node::new(&dir);
     let (mut mine, theirs) = duplex(16 * 1024);
     let get = GetRequest {
-        key: object_request(A).key,
-        known: None,
-        want: Want::Content,
-        list: false,
-        spans: wire::BoundedVec::of([]),
+        key: object_request(URL_A).key,
+        known_object: None,
+        want: RequestedPart::Content,
+        needs_group_list: false,
+        spans: wire::BoundedVec::truncated([]),
     };
     let read = async {
         mine.write_all(&get.encode()).await.unwrap();
@@ -546,12 +564,12 @@ async fn damage_ends_the_stream_before_a_wrong_byte() {
         bytes
     };
     let (bytes, ended) = tokio::join!(read, node.service.serve(PEER, theirs));
-    assert_eq!(ended, TransferOutcome::BrokenOff);
-    let header = wire::header(&bytes).unwrap().unwrap();
+    assert_eq!(ended, TransferOutcome::Interrupted);
+    let header = wire::parse_header(&bytes).unwrap().unwrap();
     let sent = &bytes[header.head + header.body..];
-    assert!(sent.len() >= G && sent.len() <= damaged * G, "{}", sent.len());
+    assert!(sent.len() >= GROUP_LEN && sent.len() <= damaged * GROUP_LEN, "{}", sent.len());
     assert!(content.starts_with(sent));
-    let (reply, _) = node.send_request(object_request(A), async |reply| reply).await;
+    let (reply, _) = node.send_request(object_request(URL_A), async |reply| reply).await;
     assert!(matches!(reply, Ok(PeerResponse::NotHere)), "what is damaged is gone: {reply:?}");
 }
 
@@ -585,7 +603,7 @@ async fn what_only_passes_through_lands_though_nobody_reads_it() {
     let (download, mut server) = node.begin_download(&origin, Some(bytes.len()), None, false).await;
     server.write_all(&bytes).await.unwrap();
     // Less than a lonely download waits for a reader.
-    timeout(Duration::from_secs(20), download.completed()).await.expect("it lands");
+    timeout(Duration::from_secs(20), download.wait_for_completion()).await.expect("it lands");
     assert!(download.entry().is_some(), "it is whole");
     assert!(node.store.lookup(download.key()).await.unwrap().is_none(), "and nobody finds it");
 }

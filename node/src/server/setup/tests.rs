@@ -583,7 +583,7 @@ fn somebody_elses_file_in_the_place_of_ours_stays() {
 #[test]
 fn programs_on_clients_pass_their_linters() {
     let dir = tempfile::tempdir().unwrap();
-    let head = PROGRAMS[0].1;
+    let head = imirror_client::scripts::PROGRAMS[0].1;
     let all = imirror_client::scripts::PROGRAMS.iter();
     let mut files: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
     for (name, text) in all.copied().skip(1).chain([("script", script())]) {

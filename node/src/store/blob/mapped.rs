@@ -10,7 +10,7 @@ use std::time::Duration;
 use blake3::hazmat::ChainingValue;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::super::ranges::Ranges;
+use super::super::ranges::RangeSet;
 use crate::os::clock::Timestamp;
 use crate::os::mapping::Mapping;
 
@@ -23,7 +23,7 @@ pub(super) const RESTAT_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// For files larger than this, every request checks that its range is in the page cache.
-pub(super) const SMALL: u64 = 64 * 1024;
+pub(super) const SMALL_FILE_BYTES: u64 = 64 * 1024;
 
 #[derive(Debug)]
 pub(super) struct MappedFile {
@@ -41,7 +41,7 @@ pub(super) struct MappedFile {
 /// The ranges of the file that were read and checked.
 #[derive(Debug, Default)]
 pub(super) struct VerifiedRanges {
-    ranges: Ranges,
+    ranges: RangeSet,
     /// When the first of these ranges was verified.
     since: Timestamp,
 }
@@ -54,7 +54,7 @@ pub(super) struct FileStamp {
 }
 
 impl FileStamp {
-    pub(super) fn of(file: &File) -> std::io::Result<Self> {
+    pub(super) fn from_file(file: &File) -> std::io::Result<Self> {
         let meta = file.metadata()?;
         Ok(Self { size: meta.size(), modified: (meta.mtime(), meta.mtime_nsec()) })
     }
@@ -81,10 +81,10 @@ impl MappedFile {
         }
         let checked_at = Timestamp(self.checked_at.load(Ordering::Relaxed));
         let recent = now.since(checked_at) < RESTAT_INTERVAL;
-        if recent && self.len() <= SMALL {
+        if recent && self.len() <= SMALL_FILE_BYTES {
             return Some(checked_at);
         }
-        let same = recent || FileStamp::of(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        let same = recent || FileStamp::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
         let ready = same && self.mapping.is_resident(range.clone());
         if ready {
             self.checked_at.store(now.0, Ordering::Relaxed);
@@ -97,20 +97,20 @@ impl MappedFile {
     }
 
     pub(super) fn has_checked(&self, range: &Range<u64>) -> bool {
-        self.all_checked.load(Ordering::Acquire) || self.read().ranges.missing(range.clone()).is_none()
+        self.all_checked.load(Ordering::Acquire) || self.lock_verified().ranges.first_gap(range.clone()).is_none()
     }
 
-    pub(super) fn read(&self) -> MutexGuard<'_, VerifiedRanges> {
+    pub(super) fn lock_verified(&self) -> MutexGuard<'_, VerifiedRanges> {
         self.read.lock()
     }
 
-    pub(super) fn mark(&self, group: Range<u64>, now: Timestamp) {
-        let mut read = self.read();
-        if read.ranges.bytes() == 0 {
+    pub(super) fn mark_verified(&self, group: Range<u64>, now: Timestamp) {
+        let mut read = self.lock_verified();
+        if read.ranges.total_bytes() == 0 {
             read.since = now;
         }
         read.ranges.insert(group);
-        if read.ranges.missing(0..self.len()).is_none() {
+        if read.ranges.first_gap(0..self.len()).is_none() {
             self.all_checked.store(true, Ordering::Release);
         }
     }
@@ -121,16 +121,16 @@ impl MappedFile {
         if !self.mapping.is_mapped() || self.damaged.load(Ordering::Relaxed) || !self.was_checked_recently(range, now) {
             return false;
         }
-        let same = FileStamp::of(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
+        let same = FileStamp::from_file(self.mapping.file()).is_ok_and(|stamp| stamp == self.stamp);
         same && self.mapping.load_into_page_cache(range.clone()).is_ok()
     }
 
     pub(super) fn was_checked_recently(&self, range: &Range<u64>, now: Timestamp) -> bool {
-        let mut read = self.read();
-        if now.since(read.since) >= VERIFIED_TTL && read.ranges.bytes() > 0 {
-            read.ranges = Ranges::default();
+        let mut read = self.lock_verified();
+        if now.since(read.since) >= VERIFIED_TTL && read.ranges.total_bytes() > 0 {
+            read.ranges = RangeSet::default();
             self.all_checked.store(false, Ordering::Release);
         }
-        read.ranges.missing(range.clone()).is_none()
+        read.ranges.first_gap(range.clone()).is_none()
     }
 }

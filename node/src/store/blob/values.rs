@@ -6,31 +6,31 @@ use std::path::Path;
 
 use blake3::hazmat::ChainingValue;
 
-use super::super::files::Files;
-use super::super::groups::{self, GROUP};
+use super::super::files::CacheFiles;
+use super::super::groups::{self, GROUP_BYTES};
 use crate::store::Entry;
 
 /// Returns the stored chaining values if their root matches the object's hash. A missing or damaged list is recomputed
 /// from the content. Returns `None` if the content is unreadable or does not match either.
-pub(super) fn load_values(files: &Files, entry: &Entry, file: &File) -> Option<Vec<ChainingValue>> {
-    let count = usize::try_from(groups::count(entry.size)).ok()?;
+pub(super) fn load_chaining_values(files: &CacheFiles, entry: &Entry, file: &File) -> Option<Vec<ChainingValue>> {
+    let count = usize::try_from(groups::group_count(entry.size)).ok()?;
     if count == 1 {
         // An object of one group has no stored list. Verify its plain hash, then compute its chaining value.
         let mut bytes = vec![0; usize::try_from(entry.size).ok()?];
         file.read_exact_at(&mut bytes, 0).ok()?;
         return (blake3::hash(&bytes).as_bytes() == &entry.object.0).then(|| vec![groups::chaining_value(0, &bytes)]);
     }
-    let right = |values: &Vec<ChainingValue>| values.len() == count && groups::root(values) == Some(entry.object);
-    read_values(&files.values(&entry.object)).filter(right).or_else(|| {
+    let right = |values: &Vec<ChainingValue>| values.len() == count && groups::root_hash(values) == Some(entry.object);
+    read_chaining_values(&files.chaining_values_path(&entry.object)).filter(right).or_else(|| {
         let values = hash_file(file, entry.size)?;
         right(&values).then(|| {
-            let _ = files.write_atomically(&files.values(&entry.object), values.as_flattened());
+            let _ = files.write_atomically(&files.chaining_values_path(&entry.object), values.as_flattened());
             values
         })
     })
 }
 
-pub(super) fn read_values(path: &Path) -> Option<Vec<ChainingValue>> {
+pub(super) fn read_chaining_values(path: &Path) -> Option<Vec<ChainingValue>> {
     let bytes = std::fs::read(path).ok()?;
     let (values, rest) = bytes.as_chunks::<32>();
     rest.is_empty().then(|| values.to_vec())
@@ -38,11 +38,11 @@ pub(super) fn read_values(path: &Path) -> Option<Vec<ChainingValue>> {
 
 /// Computes the chaining value of every group in the first `len` bytes of the file. Blocks.
 pub(in crate::store) fn hash_file(file: &File, len: u64) -> Option<Vec<ChainingValue>> {
-    let mut buffer = vec![0; usize::try_from(GROUP).ok()?];
-    (0..groups::count(len))
+    let mut buffer = vec![0; usize::try_from(GROUP_BYTES).ok()?];
+    (0..groups::group_count(len))
         .map(|index| {
-            let part = usize::try_from((len - index * GROUP).min(GROUP)).ok()?;
-            file.read_exact_at(&mut buffer[..part], index * GROUP).ok()?;
+            let part = usize::try_from((len - index * GROUP_BYTES).min(GROUP_BYTES)).ok()?;
+            file.read_exact_at(&mut buffer[..part], index * GROUP_BYTES).ok()?;
             Some(groups::chaining_value(index, &buffer[..part]))
         })
         .collect()

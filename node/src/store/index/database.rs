@@ -15,13 +15,13 @@ use rustix::io::Errno;
 use super::Index;
 use crate::fault::{Cause, Fault};
 
-pub(super) const ENTRIES: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("entries.1");
+pub(super) const ENTRIES_TABLE: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("entries.1");
 
 /// Maps each object to its reference count and its size in bytes.
-pub(super) const OBJECTS: TableDefinition<'_, &[u8; 32], (u32, u64)> = TableDefinition::new("objects.1");
+pub(super) const OBJECTS_TABLE: TableDefinition<'_, &[u8; 32], (u32, u64)> = TableDefinition::new("objects.1");
 
 /// Stores the number of objects and their total size in bytes.
-pub(super) const TOTALS: TableDefinition<'_, &str, u64> = TableDefinition::new("totals.1");
+pub(super) const TOTALS_TABLE: TableDefinition<'_, &str, u64> = TableDefinition::new("totals.1");
 
 /// Size of redb's page cache. Its default of 1 GiB is too large for a node.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
@@ -55,22 +55,22 @@ impl Index {
         held: impl FnOnce() -> G,
     ) -> Result<T, Fault> {
         let not_open = || Fault::new(Cause::Disk { detail: "the index is not open".into() });
-        let db = self.db().clone().ok_or_else(not_open)?;
+        let db = self.lock_database().clone().ok_or_else(not_open)?;
         let error = match catch_panic(|| work(db.database()?)) {
             Err(error) if is_corruption(&error) => error,
-            done => return done.map_err(fault),
+            done => return done.map_err(database_fault),
         };
         {
             let _held = held();
-            self.replace(db, &error);
+            self.replace_database(db, &error);
         }
-        let db = self.db().clone().ok_or_else(not_open)?;
-        catch_panic(|| work(db.database()?)).map_err(fault)
+        let db = self.lock_database().clone().ok_or_else(not_open)?;
+        catch_panic(|| work(db.database()?)).map_err(database_fault)
     }
 
     /// Replaces a damaged file with an empty one, unless another thread has already done so.
-    pub(super) fn replace(&self, damaged: Arc<OpenDatabase>, why: &redb::Error) {
-        let mut db = self.db();
+    pub(super) fn replace_database(&self, damaged: Arc<OpenDatabase>, why: &redb::Error) {
+        let mut db = self.lock_database();
         if db.take_if(|db| Arc::ptr_eq(db, &damaged)).is_some() {
             set_aside(&self.path, why);
             self.losses.fetch_add(1, Ordering::Relaxed);
@@ -80,17 +80,17 @@ impl Index {
 
     /// Reopens the index after the cache directory has been replaced.
     pub(in crate::store) fn reopen_in_new_dir(&self) {
-        let _nobody_writes = self.committing();
-        let mut db = self.db();
+        let _nobody_writes = self.lock_commits();
+        let mut db = self.lock_database();
         *db = None;
-        self.filter.reopen();
+        self.filter.mark_incomplete();
         self.losses.fetch_add(1, Ordering::Relaxed);
         self.open_again(&mut db);
     }
 
     /// Reopens the database after a failed write. If it is being read, reopening is deferred until the next failure.
     pub(super) fn reopen_after_failure(&self) {
-        let mut db = self.db();
+        let mut db = self.lock_database();
         // The old handle must release its file lock first.
         match db.take().map(Arc::try_unwrap) {
             Some(Err(in_use)) => return *db = Some(in_use),
@@ -112,12 +112,12 @@ impl Index {
         }
     }
 
-    pub(super) fn db(&self) -> MutexGuard<'_, Option<Arc<OpenDatabase>>> {
+    pub(super) fn lock_database(&self) -> MutexGuard<'_, Option<Arc<OpenDatabase>>> {
         self.db.lock()
     }
 }
 
-pub(super) fn fault(error: redb::Error) -> Fault {
+pub(super) fn database_fault(error: redb::Error) -> Fault {
     match error {
         redb::Error::Io(error) => Fault::disk("the index", &error),
         other => Fault::new(Cause::Disk { detail: format!("the index: {other}").into() }),
@@ -177,13 +177,13 @@ fn open_database(path: &Path) -> Result<DatabaseWithTotals, redb::Error> {
     catch_panic(|| {
         let db = Database::builder().set_cache_size(CACHE_BYTES).create(path)?;
         // Do not write to an existing database, so that it can be opened on a full disk.
-        let (objects, bytes) = match totals(&db.begin_read()?) {
+        let (objects, bytes) = match read_totals(&db.begin_read()?) {
             Ok(totals) => totals,
             Err(redb::Error::TableDoesNotExist(_)) => {
                 let write = db.begin_write()?;
-                write.open_table(ENTRIES)?;
-                write.open_table(OBJECTS)?;
-                write.open_table(TOTALS)?;
+                write.open_table(ENTRIES_TABLE)?;
+                write.open_table(OBJECTS_TABLE)?;
+                write.open_table(TOTALS_TABLE)?;
                 write.commit()?;
                 (0, 0)
             }
@@ -194,8 +194,8 @@ fn open_database(path: &Path) -> Result<DatabaseWithTotals, redb::Error> {
 }
 
 /// Returns the number of objects and their total size in bytes.
-pub(super) fn totals(read: &ReadTransaction) -> Result<(u64, u64), redb::Error> {
-    let totals = read.open_table(TOTALS)?;
+pub(super) fn read_totals(read: &ReadTransaction) -> Result<(u64, u64), redb::Error> {
+    let totals = read.open_table(TOTALS_TABLE)?;
     let total = |name| Ok::<_, redb::Error>(totals.get(name)?.map_or(0, |v| v.value()));
     Ok((total("objects")?, total("bytes")?))
 }

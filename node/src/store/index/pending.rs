@@ -90,7 +90,7 @@ impl PendingChanges {
     }
 
     /// Returns whether any pending entry refers to this object.
-    pub(super) fn references(&self, object: &ObjectId) -> bool {
+    pub(super) fn references_object(&self, object: &ObjectId) -> bool {
         self.objects.contains_key(object)
     }
 

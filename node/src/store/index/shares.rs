@@ -5,13 +5,13 @@
 use redb::{ReadableTable, Table};
 
 use super::Index;
-use super::database::TOTALS;
+use super::database::TOTALS_TABLE;
 use crate::content::Url;
 use crate::family::{Family, classify};
 
 /// The kind of content that an object is part of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Share {
+pub enum UsageCategory {
     /// Packages, metadata and installation images of Linux distributions, and whatever else passes through.
     Distributions,
     Images,
@@ -20,10 +20,13 @@ pub enum Share {
 }
 
 /// The content types that have a stored total, with their keys in the index. The keys must never change.
-const COUNTED: [(Share, &str); 3] =
-    [(Share::Images, "bytes images"), (Share::Python, "bytes python"), (Share::Ostree, "bytes ostree")];
+const COUNTED_CATEGORIES: [(UsageCategory, &str); 3] = [
+    (UsageCategory::Images, "bytes images"),
+    (UsageCategory::Python, "bytes python"),
+    (UsageCategory::Ostree, "bytes ostree"),
+];
 
-impl Share {
+impl UsageCategory {
     /// Returns the label that `status` prints.
     pub fn label(self) -> &'static str {
         match self {
@@ -35,7 +38,7 @@ impl Share {
     }
 
     /// Returns the content type of an object stored under this URL.
-    pub fn of(url: &str) -> Self {
+    pub fn from_url(url: &str) -> Self {
         match Url::parse(url).ok().and_then(|url| classify(&url).family) {
             Some(Family::Containers) => Self::Images,
             Some(Family::Python) => Self::Python,
@@ -47,20 +50,20 @@ impl Share {
 
 /// The changes that a batch makes to each sum.
 #[derive(Default)]
-pub(super) struct ShareDeltas([i64; COUNTED.len()]);
+pub(super) struct CategoryDeltas([i64; COUNTED_CATEGORIES.len()]);
 
-impl ShareDeltas {
+impl CategoryDeltas {
     pub(super) fn add(&mut self, url: &str, bytes: i64) {
-        let share = Share::of(url);
-        if let Some(place) = COUNTED.iter().position(|(counted, _)| *counted == share) {
+        let share = UsageCategory::from_url(url);
+        if let Some(place) = COUNTED_CATEGORIES.iter().position(|(counted, _)| *counted == share) {
             self.0[place] = self.0[place].saturating_add(bytes);
         }
     }
 
     /// Applies the changes to the stored totals and returns the new totals.
-    pub(super) fn write(&self, totals: &mut Table<'_, &str, u64>) -> Result<Sums, redb::Error> {
-        let mut sums = sums(totals)?;
-        for (((_, name), change), sum) in COUNTED.iter().zip(self.0).zip(&mut sums) {
+    pub(super) fn write(&self, totals: &mut Table<'_, &str, u64>) -> Result<CategoryTotals, redb::Error> {
+        let mut sums = read_category_totals(totals)?;
+        for (((_, name), change), sum) in COUNTED_CATEGORIES.iter().zip(self.0).zip(&mut sums) {
             *sum = sum.saturating_add_signed(change);
             totals.insert(name, *sum)?;
         }
@@ -69,11 +72,11 @@ impl ShareDeltas {
 }
 
 /// Bytes of each counted share.
-pub(super) type Sums = [u64; COUNTED.len()];
+pub(super) type CategoryTotals = [u64; COUNTED_CATEGORIES.len()];
 
-fn sums(totals: &impl ReadableTable<&'static str, u64>) -> Result<Sums, redb::Error> {
-    let mut sums = Sums::default();
-    for ((_, name), sum) in COUNTED.iter().zip(&mut sums) {
+fn read_category_totals(totals: &impl ReadableTable<&'static str, u64>) -> Result<CategoryTotals, redb::Error> {
+    let mut sums = CategoryTotals::default();
+    for ((_, name), sum) in COUNTED_CATEGORIES.iter().zip(&mut sums) {
         *sum = totals.get(name)?.map_or(0, |value| value.value());
     }
     Ok(sums)
@@ -81,17 +84,17 @@ fn sums(totals: &impl ReadableTable<&'static str, u64>) -> Result<Sums, redb::Er
 
 impl Index {
     /// Loads the totals that an earlier run stored.
-    pub(super) fn read_shares(&self) {
-        if let Ok(sums) = self.read(|read| sums(&read.open_table(TOTALS)?)) {
+    pub(super) fn read_usage_by_category(&self) {
+        if let Ok(sums) = self.with_read_transaction(|read| read_category_totals(&read.open_table(TOTALS_TABLE)?)) {
             *self.shares.lock() = sums;
         }
     }
 
     /// Returns the disk usage of each content type, in bytes.
-    pub(in crate::store) fn shares(&self) -> Vec<(Share, u64)> {
+    pub(in crate::store) fn usage_by_category(&self) -> Vec<(UsageCategory, u64)> {
         let sums = *self.shares.lock();
-        let rest = self.bytes().saturating_sub(sums.iter().sum());
-        let counted = COUNTED.iter().zip(sums).map(|((share, _), bytes)| (*share, bytes));
-        std::iter::once((Share::Distributions, rest)).chain(counted).collect()
+        let rest = self.total_bytes().saturating_sub(sums.iter().sum());
+        let counted = COUNTED_CATEGORIES.iter().zip(sums).map(|((share, _), bytes)| (*share, bytes));
+        std::iter::once((UsageCategory::Distributions, rest)).chain(counted).collect()
     }
 }

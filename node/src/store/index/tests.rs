@@ -19,21 +19,21 @@ fn object_is_counted_once_and_removed_with_its_last_key() {
     let path = dir.path().join("index.redb");
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
     let (a, b) = (entry("http://example.org/a", 1, 10), entry("http://example.org/b", 1, 10));
-    let batch = [Change::Put(a.clone()), Change::Put(b.clone())];
+    let batch = [IndexChange::Put(a.clone()), IndexChange::Put(b.clone())];
     assert!(index.commit(&batch).unwrap().objects.is_empty());
-    assert_eq!((index.objects(), index.bytes()), (1, 10));
+    assert_eq!((index.object_count(), index.total_bytes()), (1, 10));
     // The first key gets a new version, but the second key still refers to the old object.
     let newer = entry("http://example.org/a", 2, 7);
-    let left = index.commit(&[Change::Put(newer.clone())]).unwrap();
+    let left = index.commit(&[IndexChange::Put(newer.clone())]).unwrap();
     assert_eq!((left.entries, left.objects.len()), (vec![(a.object, a.key)], 0));
-    assert_eq!((index.objects(), index.bytes()), (2, 17));
-    assert_eq!(index.commit(&[Change::Remove(b.key)]).unwrap().objects, vec![b.object]);
+    assert_eq!((index.object_count(), index.total_bytes()), (2, 17));
+    assert_eq!(index.commit(&[IndexChange::Remove(b.key)]).unwrap().objects, vec![b.object]);
     // Storing the same object again leaves no files to delete.
-    let left = index.commit(&[Change::Put(newer.clone())]).unwrap();
-    assert_eq!((left.entries.len(), left.objects.len(), index.objects()), (0, 0, 1));
+    let left = index.commit(&[IndexChange::Put(newer.clone())]).unwrap();
+    assert_eq!((left.entries.len(), left.objects.len(), index.object_count()), (0, 0, 1));
     drop(index);
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
-    assert_eq!((index.objects(), index.bytes()), (1, 7));
+    assert_eq!((index.object_count(), index.total_bytes()), (1, 7));
     assert_eq!(index.look_up(&a.key).unwrap().unwrap().object, newer.object);
     assert!(index.look_up(&b.key).unwrap().is_none());
 }
@@ -42,9 +42,9 @@ fn object_is_counted_once_and_removed_with_its_last_key() {
 fn unreadable_index_reports_object_as_referenced() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
-    assert!(!index.references(&ObjectId([1; 32])));
+    assert!(!index.references_object(&ObjectId([1; 32])));
     *index.db.lock() = None;
-    assert!(index.references(&ObjectId([1; 32])));
+    assert!(index.references_object(&ObjectId([1; 32])));
 }
 
 #[test]
@@ -58,15 +58,15 @@ fn totals_stay_correct_with_multiple_committers() {
                 for round in 0..10u8 {
                     let url = format!("http://example.org/{thread}/{round}");
                     let entry = entry(&url, thread * 10 + round, 10);
-                    index.commit(&[Change::Put(entry.clone())]).unwrap();
+                    index.commit(&[IndexChange::Put(entry.clone())]).unwrap();
                     if round % 2 == 0 {
-                        index.commit(&[Change::Remove(entry.key)]).unwrap();
+                        index.commit(&[IndexChange::Remove(entry.key)]).unwrap();
                     }
                 }
             });
         }
     });
-    assert_eq!((index.objects(), index.bytes()), (20, 200));
+    assert_eq!((index.object_count(), index.total_bytes()), (20, 200));
 }
 
 #[test]
@@ -75,25 +75,25 @@ fn announced_changes_are_seen_before_they_are_written() {
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     let on_disk = || index.bytes.load(Ordering::Relaxed);
     let a = entry("http://example.org/a", 1, 10);
-    index.announce(&Change::Put(a.clone()));
+    index.announce(&IndexChange::Put(a.clone()));
     let mirror = entry("http://example.net/a", 1, 10);
-    index.announce(&Change::Put(mirror.clone()));
-    assert_eq!((on_disk(), index.pending().new_bytes()), (0, 10), "one object with two names");
-    index.commit(&[Change::Put(mirror.clone())]).unwrap();
-    assert_eq!((on_disk(), index.pending().new_bytes()), (10, 0), "the other name is no other object");
-    index.commit(&[Change::Remove(mirror.key)]).unwrap();
-    index.clear_pending(&[Change::Put(mirror)]);
-    assert_eq!((on_disk(), index.pending().new_bytes()), (0, 10));
+    index.announce(&IndexChange::Put(mirror.clone()));
+    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (0, 10), "one object with two names");
+    index.commit(&[IndexChange::Put(mirror.clone())]).unwrap();
+    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (10, 0), "the other name is no other object");
+    index.commit(&[IndexChange::Remove(mirror.key)]).unwrap();
+    index.clear_pending(&[IndexChange::Put(mirror)]);
+    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (0, 10));
     assert!(index.look_up(&a.key).unwrap().is_some());
-    index.commit(&[Change::Put(a.clone())]).unwrap();
-    index.announce(&Change::Remove(a.key));
-    index.clear_pending(&[Change::Put(a.clone())]);
+    index.commit(&[IndexChange::Put(a.clone())]).unwrap();
+    index.announce(&IndexChange::Remove(a.key));
+    index.clear_pending(&[IndexChange::Put(a.clone())]);
     assert!(index.look_up(&a.key).unwrap().is_none() && !index.is_unknown(&a.key));
-    index.commit(&[Change::Remove(a.key)]).unwrap();
+    index.commit(&[IndexChange::Remove(a.key)]).unwrap();
     assert!(!index.is_unknown(&a.key));
-    index.clear_pending(&[Change::Remove(a.key)]);
+    index.clear_pending(&[IndexChange::Remove(a.key)]);
     assert!(index.pending_len() == 0 && index.is_unknown(&a.key));
-    assert_eq!(index.objects(), 0);
+    assert_eq!(index.object_count(), 0);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn pending_objects_are_counted_immediately() {
     let mut batch = Vec::new();
     for rng in rng.chunks_exact(3) {
         let entry = entry(&format!("http://example.org/{}", rng[0] % 8), rng[1] % 6, 1 << (rng[1] % 6));
-        let change = if rng[2] % 4 == 0 { Change::Remove(entry.key) } else { Change::Put(entry) };
+        let change = if rng[2] % 4 == 0 { IndexChange::Remove(entry.key) } else { IndexChange::Put(entry) };
         index.announce(&change);
         batch.push(change);
         // Sometimes a dequeued change is written slightly later than newer changes.
@@ -116,14 +116,14 @@ fn pending_objects_are_counted_immediately() {
         let mut objects: std::collections::BTreeMap<_, _> =
             index.pending_entries().iter().map(|entry| (entry.object, entry.size)).collect();
         assert!(objects.keys().all(|object| index.has_pending_reference(object)));
-        objects.retain(|object, _| !index.references(object));
-        assert_eq!(index.pending().new_bytes(), objects.values().sum::<u64>());
+        objects.retain(|object, _| !index.references_object(object));
+        assert_eq!(index.lock_pending().new_bytes(), objects.values().sum::<u64>());
     }
     index.commit(&batch).unwrap();
     index.clear_pending(&batch);
-    assert_eq!((index.pending_len(), index.pending().new_bytes()), (0, 0));
+    assert_eq!((index.pending_len(), index.lock_pending().new_bytes()), (0, 0));
     index.check(true).unwrap();
-    assert_eq!(index.losses(), 0);
+    assert_eq!(index.loss_count(), 0);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
     let write = |path: &Path, key: &KeyHash, value: Option<&[u8]>| {
         let db = Database::create(path).unwrap();
         let write = db.begin_write().unwrap();
-        let mut entries = write.open_table(ENTRIES).unwrap();
+        let mut entries = write.open_table(ENTRIES_TABLE).unwrap();
         match value {
             Some(value) => drop(entries.insert(&key.0, value).unwrap()),
             None => drop(entries.remove(&key.0).unwrap()),
@@ -144,24 +144,24 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
     let (a, b) = (entry("http://example.org/a", 1, 10), entry("http://example.org/b", 2, 10));
     let fill = || {
         let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
-        index.commit(&[Change::Put(a.clone()), Change::Put(b.clone())]).unwrap();
+        index.commit(&[IndexChange::Put(a.clone()), IndexChange::Put(b.clone())]).unwrap();
     };
     fill();
     // Write the entry without a checksum, as earlier versions did.
     write(&path, &a.key, Some(&postcard::to_allocvec(&EntryOnDisk::from(&*a)).unwrap()));
     let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
     index.check(true).unwrap();
-    assert_eq!((index.look_up(&a.key).unwrap().unwrap().object, index.losses()), (a.object, 0));
+    assert_eq!((index.look_up(&a.key).unwrap().unwrap().object, index.loss_count()), (a.object, 0));
     drop(index);
-    let mut tampered = encode(&a).unwrap();
+    let mut tampered = encode_entry(&a).unwrap();
     tampered[60] ^= 1;
     for (value, is_seen_at_a_look) in [(Some(&tampered[..]), true), (None, false)] {
         write(&path, &a.key, value);
         let index = Index::open(&path, Clock::manual(Timestamp(0))).unwrap();
         assert!(index.look_up(&a.key).unwrap().is_none());
-        assert_eq!(index.losses() == 1, is_seen_at_a_look);
+        assert_eq!(index.loss_count() == 1, is_seen_at_a_look);
         index.check(true).unwrap();
-        assert_eq!((index.losses(), index.objects()), (1, 0), "an empty one has taken its place");
+        assert_eq!((index.loss_count(), index.object_count()), (1, 0), "an empty one has taken its place");
         drop(index);
         fill();
     }

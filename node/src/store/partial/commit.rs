@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::super::blob::{self, Blob};
-use super::super::groups::{self, GROUP};
+use super::super::groups::{self, GROUP_BYTES};
 use super::super::hashing::ContentHasher;
 use super::PartialObject;
 use crate::content::Digest;
@@ -18,15 +18,15 @@ use crate::store::{Entry, ObjectId};
 impl PartialObject {
     /// Hashes whole groups that have arrived since the last call. Blocks.
     pub fn hash_available(&self) -> Result<(), Fault> {
-        self.hash_until(&mut self.hashing(), self.front.load(Ordering::Acquire))
+        self.hash_until(&mut self.lock_hasher(), self.front.load(Ordering::Acquire))
     }
 
     /// Hashes complete groups after `parts` have been written at `offset`. Uses the buffers where possible to avoid
     /// reading the data back. Blocks.
     pub fn hash_written(&self, offset: u64, parts: &[Bytes]) -> Result<(), Fault> {
-        let mut hashing = self.hashing();
+        let mut hashing = self.lock_hasher();
         self.hash_until(&mut hashing, self.front.load(Ordering::Acquire).min(offset))?;
-        if hashing.end() == offset {
+        if hashing.hashed_len() == offset {
             hashing.add_groups(parts);
         }
         Ok(())
@@ -35,12 +35,12 @@ impl PartialObject {
     /// Finishes hashing a complete download, verifies its expected digest and returns the object's hash. The host in a
     /// `WrongDigest` error is left empty for the caller to fill in. Blocks.
     pub fn seal(&self, total: u64) -> Result<ObjectId, Fault> {
-        if self.missing(0..total).is_some() {
+        if self.first_missing_range(0..total).is_some() {
             return Err(Fault::internal("a download was sealed before its end"));
         }
-        let mut hashing = self.hashing();
+        let mut hashing = self.lock_hasher();
         self.hash_until(&mut hashing, total)?;
-        let rest = total.saturating_sub(hashing.end());
+        let rest = total.saturating_sub(hashing.hashed_len());
         if rest > 0 {
             self.hash_group(&mut hashing, rest)?;
         }
@@ -49,9 +49,9 @@ impl PartialObject {
             Some(&hashing.values),
             "hashed as written"
         );
-        let object = match groups::root(&hashing.values) {
+        let object = match groups::root_hash(&hashing.values) {
             Some(object) => object,
-            None => ObjectId(*blake3::hash(&self.bytes(0..total)?).as_bytes()),
+            None => ObjectId(*blake3::hash(&self.read_bytes(0..total)?).as_bytes()),
         };
         if let (Some(expected), Some(digest)) = (&self.plan.digest, hashing.digest.take())
             && let got = digest.finish()
@@ -67,8 +67,8 @@ impl PartialObject {
 
     /// Reads back and hashes the complete groups that end at or before `end`.
     fn hash_until(&self, hashing: &mut ContentHasher, end: u64) -> Result<(), Fault> {
-        while hashing.end() + GROUP <= end {
-            self.hash_group(hashing, GROUP)?;
+        while hashing.hashed_len() + GROUP_BYTES <= end {
+            self.hash_group(hashing, GROUP_BYTES)?;
         }
         Ok(())
     }
@@ -99,7 +99,7 @@ impl PartialObject {
         let sealed = *self.sealed.lock();
         let (object, total) = sealed.ok_or_else(|| Fault::internal("a download was published before it was sealed"))?;
         let files = self.store.files();
-        let path = files.object(&object);
+        let path = files.object_path(&object);
         let error = |e: std::io::Error| Fault::disk(path.display(), &e);
         let entry = Entry::new(&self.plan, object, total, self.store.clock().now());
         entry.confirmed_at.store(self.confirmed_at.0, Ordering::Relaxed);
@@ -109,39 +109,39 @@ impl PartialObject {
             return Ok((entry, false));
         }
         // Free the hashing state now, because the download may wait a long time in the sync queue.
-        let values = std::mem::take(&mut *self.hashing()).values;
+        let values = std::mem::take(&mut *self.lock_hasher()).values;
         if values.len() > 1 {
-            let write = || files.write_atomically(&files.values(&object), values.as_flattened());
+            let write = || files.write_atomically(&files.chaining_values_path(&object), values.as_flattened());
             self.store.write_with_eviction(write).map_err(error)?;
         }
         let copy = self.store.write_with_eviction(|| files.write_new_entry(&entry)).map_err(error)?;
         // Prevent the deletion of an object with this hash until the entry is visible to lookups.
         let naming = self.store.lock_naming();
-        let mut partials = self.store.partials();
+        let mut partials = self.store.lock_partials();
         if !self.owns_path() {
             copy.remove();
             return Ok((entry, false));
         }
-        copy.replace(&files.entry(&object, &entry.key)).map_err(error)?;
+        copy.replace(&files.entry_path(&object, &entry.key)).map_err(error)?;
         // Replace any existing object with this hash. That file could be corrupt, whereas this data has just been
         // hashed.
-        fs::rename(files.partial(&self.plan.key), &path).map_err(error)?;
-        let _ = fs::remove_file(files.journal(&self.plan.key));
+        fs::rename(files.partial_path(&self.plan.key), &path).map_err(error)?;
+        let _ = fs::remove_file(files.journal_path(&self.plan.key));
         partials.remove(&self.plan.key);
         drop(partials);
         self.ended.store(true, Ordering::Relaxed);
-        let blob = mapping.and_then(|m| Blob::fresh(object, m, values, self.store.clock()));
+        let blob = mapping.and_then(|m| Blob::from_new_object(object, m, values, self.store.clock()));
         // Release the reservation before the object is counted. Briefly counting it twice could cause a needless
         // eviction.
-        self.store.shrink(self.reserved.swap(0, Ordering::Relaxed));
-        self.store.announce(&entry, blob);
+        self.store.release_reserved_bytes(self.reserved.swap(0, Ordering::Relaxed));
+        self.store.announce_entry(&entry, blob);
         drop(naming);
         Ok((entry, true))
     }
 
     /// Returns the directory that contains the object.
-    pub(in crate::store) fn dir(&self, entry: &Entry) -> PathBuf {
-        self.store.files().object(&entry.object).parent().map_or_else(PathBuf::new, Path::to_owned)
+    pub(in crate::store) fn object_dir(&self, entry: &Entry) -> PathBuf {
+        self.store.files().object_path(&entry.object).parent().map_or_else(PathBuf::new, Path::to_owned)
     }
 
     pub(in crate::store) fn sync_data(&self) -> Result<(), Fault> {

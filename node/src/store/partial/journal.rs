@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::super::blob::hash_file;
 use super::super::files::{self, verify_checksum, with_checksum};
-use super::super::groups::GROUP;
+use super::super::groups::GROUP_BYTES;
 use super::super::lazy_file::CreatedFile;
 use super::super::object::{ObjectPlan, head_from_disk, head_on_disk};
-use super::super::ranges::Ranges;
+use super::super::ranges::RangeSet;
 use super::PartialObject;
 use crate::content::{Digest, KeyHash, Url};
 use crate::family::Class;
@@ -38,7 +38,7 @@ struct Journal {
     fields: Vec<(String, Vec<u8>)>,
     total: Option<u64>,
     digest: Option<Digest>,
-    present: Ranges,
+    present: RangeSet,
 }
 
 /// A checksum of the received data, used to detect damage before resuming. It is stored after the [`Journal`], where
@@ -52,13 +52,13 @@ struct JournalChecksum {
 
 impl JournalChecksum {
     /// Hashes the chaining values of the leading groups, followed by all received bytes after those groups.
-    fn of(file: &File, values: &[ChainingValue], present: &Ranges) -> io::Result<Self> {
+    fn compute(file: &File, values: &[ChainingValue], present: &RangeSet) -> io::Result<Self> {
         let mut hasher = blake3::Hasher::new();
         hasher.update(values.as_flattened());
-        let (mut at, mut buffer) = (values.len() as u64 * GROUP, Vec::new());
-        while let Some(part) = present.next(at) {
+        let (mut at, mut buffer) = (values.len() as u64 * GROUP_BYTES, Vec::new());
+        while let Some(part) = present.next_range(at) {
             // Read at most one group at a time.
-            buffer.resize(usize::try_from((part.end - part.start).min(GROUP)).unwrap_or(0), 0);
+            buffer.resize(usize::try_from((part.end - part.start).min(GROUP_BYTES)).unwrap_or(0), 0);
             file.read_exact_at(&mut buffer, part.start)?;
             hasher.update(&buffer);
             at = part.start + buffer.len() as u64;
@@ -66,10 +66,10 @@ impl JournalChecksum {
         Ok(Self { groups: values.len(), hash: *hasher.finalize().as_bytes() })
     }
 
-    fn matches(&self, file: &File, present: &Ranges) -> bool {
-        let len = self.groups as u64 * GROUP;
+    fn matches(&self, file: &File, present: &RangeSet) -> bool {
+        let len = self.groups as u64 * GROUP_BYTES;
         let values = if len <= present.run_end(0) { hash_file(file, len) } else { None };
-        values.is_some_and(|values| Self::of(file, &values, present).is_ok_and(|found| found == *self))
+        values.is_some_and(|values| Self::compute(file, &values, present).is_ok_and(|found| found == *self))
     }
 }
 
@@ -77,7 +77,7 @@ impl PartialObject {
     /// Resumes an interrupted download if its data on disk is intact. Blocks while the data is verified.
     pub(in crate::store) fn resume(store: &Store, key: KeyHash) -> Option<Arc<Self>> {
         let in_hand = store.guard_key(key);
-        let bytes = fs::read(store.files().journal(&key)).ok()?;
+        let bytes = fs::read(store.files().journal_path(&key)).ok()?;
         let (journal, check_sum) = postcard::take_from_bytes::<Journal>(verify_checksum(&bytes)?).ok()?;
         let plan = ObjectPlan {
             url: Url::parse(&journal.url).ok()?,
@@ -88,7 +88,7 @@ impl PartialObject {
             digest: journal.digest,
             confirmed_at: None,
         };
-        let file = files::open_for_writing(&store.files().partial(&key)).ok()?;
+        let file = files::open_for_writing(&store.files().partial_path(&key)).ok()?;
         let len = file.metadata().ok()?.len();
         let sound = plan.key == key && journal.present.is_valid(len) && plan.total.is_none_or(|total| total == len);
         let is_as_it_came = || {
@@ -103,7 +103,7 @@ impl PartialObject {
     }
 
     /// Returns whether enough data has arrived and enough time has passed to justify a journal update.
-    pub fn is_record_due(&self) -> bool {
+    pub fn is_journal_due(&self) -> bool {
         let last = Timestamp(self.journalled_at.load(Ordering::Relaxed));
         self.present_bytes() >= self.journalled.load(Ordering::Relaxed) + JOURNAL_BYTES
             && self.store.clock().now().since(last) >= JOURNAL_INTERVAL
@@ -114,7 +114,7 @@ impl PartialObject {
     ///
     /// # Errors
     /// Fails if the received data cannot be synced.
-    pub fn record(&self) -> Result<(), Fault> {
+    pub fn update_journal(&self) -> Result<(), Fault> {
         self.journalled_at.store(self.store.clock().now().0, Ordering::Relaxed);
         let synced = self.sync()?;
         let _ = self.write_journal(synced);
@@ -137,21 +137,21 @@ impl PartialObject {
     }
 
     /// Syncs the file and returns the ranges that are now durable, which exclude bytes that arrived during the sync.
-    pub(super) fn sync(&self) -> Result<Ranges, Fault> {
-        let present = self.present().clone();
+    pub(super) fn sync(&self) -> Result<RangeSet, Fault> {
+        let present = self.lock_present().clone();
         self.sync_data()?;
         Ok(present)
     }
 
     /// Writes the journal. The hashing thread and the end of the download can call this concurrently; the journal that
     /// covers more bytes is kept.
-    pub(super) fn write_journal(&self, present: Ranges) -> Result<(), Fault> {
-        let bytes_present = present.bytes();
+    pub(super) fn write_journal(&self, present: RangeSet) -> Result<(), Fault> {
+        let bytes_present = present.total_bytes();
         let error = |e: io::Error| Fault::disk("writing a journal", &e);
         let check_sum = {
-            let hashing = self.hashing();
-            let whole = usize::try_from(present.run_end(0) / GROUP).unwrap_or(0).min(hashing.values.len());
-            JournalChecksum::of(&self.ensure_file()?.file, &hashing.values[..whole], &present).map_err(error)?
+            let hashing = self.lock_hasher();
+            let whole = usize::try_from(present.run_end(0) / GROUP_BYTES).unwrap_or(0).min(hashing.values.len());
+            JournalChecksum::compute(&self.ensure_file()?.file, &hashing.values[..whole], &present).map_err(error)?
         };
         let (status, headers) = head_on_disk(&self.plan.head);
         let journal = Journal {
@@ -167,12 +167,12 @@ impl PartialObject {
         let bytes = postcard::to_allocvec(&(journal, check_sum)).map_err(|e| Fault::internal(e.to_string()))?;
         let journal = self.store.files().write_new(&with_checksum(&bytes)).map_err(error)?;
         // Hold the lock until the journal is renamed, so that no other download of this key can start in between.
-        let mut partials = self.store.partials();
+        let mut partials = self.store.lock_partials();
         if !self.owns_path() || bytes_present < self.journalled.load(Ordering::Relaxed) {
             journal.remove();
             return Ok(());
         }
-        journal.replace(&self.store.files().journal(&self.plan.key)).map_err(error)?;
+        journal.replace(&self.store.files().journal_path(&self.plan.key)).map_err(error)?;
         self.journalled.store(bytes_present, Ordering::Relaxed);
         partials.insert(self.plan.key);
         Ok(())

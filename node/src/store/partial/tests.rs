@@ -2,21 +2,21 @@ use super::*;
 use crate::content::Algorithm;
 use crate::content::{Digest, Url};
 use crate::fault::Cause;
-use crate::store::groups::GROUP;
+use crate::store::groups::GROUP_BYTES;
 use crate::store::tests::{plan, store_in};
 use journal::{JOURNAL_BYTES, JOURNAL_INTERVAL};
 use proptest::prelude::*;
 use sha2::Digest as _;
 
 const URL: &str = "http://example.org/p";
-const G: usize = GROUP as usize;
+const GROUP_LEN: usize = GROUP_BYTES as usize;
 
 fn content(len: usize) -> Vec<u8> {
     (0..len).map(|i| (i * 31 % 251) as u8 ^ (i >> 16) as u8).collect()
 }
 
 fn begin(dir: &tempfile::TempDir, total: Option<u64>, digest: Option<Digest>) -> Arc<PartialObject> {
-    store_in(dir).0.begin(ObjectPlan { digest, ..plan(URL, total) }).unwrap()
+    store_in(dir).0.begin_object(ObjectPlan { digest, ..plan(URL, total) }).unwrap()
 }
 
 fn sha256(bytes: &[u8]) -> Digest {
@@ -29,37 +29,37 @@ proptest! {
     /// where they are hashed, and of whether the length is known.
     #[test]
     fn any_write_order_yields_plain_hash(
-        len in prop_oneof![Just(0), Just(1), Just(G - 1), Just(G), Just(G + 1), Just(2 * G), 1..5 * G],
+        len in prop_oneof![Just(0), Just(1), Just(GROUP_LEN - 1), Just(GROUP_LEN), Just(GROUP_LEN + 1), Just(2 * GROUP_LEN), 1..5 * GROUP_LEN],
         known: bool,
         order in any::<u64>(),
         in_order: bool,
-        size in prop_oneof![Just(30_011), Just(G), Just(2 * G), 1000..3 * G],
+        size in prop_oneof![Just(30_011), Just(GROUP_LEN), Just(2 * GROUP_LEN), 1000..3 * GROUP_LEN],
     ) {
         let dir = tempfile::tempdir().unwrap();
         let content = content(len);
-        let growing = begin(&dir, known.then_some(len as u64), Some(sha256(&content)));
+        let partial = begin(&dir, known.then_some(len as u64), Some(sha256(&content)));
         let mut pieces: Vec<_> = content.chunks(size).enumerate().collect();
         let rng = |i: &usize| blake3::hash(&(order ^ *i as u64).to_le_bytes()).as_bytes().to_vec();
         pieces.sort_by_key(|(i, _)| if in_order { Vec::new() } else { rng(i) });
         for (i, piece) in pieces {
             match rng(&i)[2] % 2 {
-                0 => growing.write_at((i * size) as u64, piece).unwrap(),
-                _ => growing.write_parts_at((i * size) as u64, &[Bytes::copy_from_slice(piece)]).unwrap(),
+                0 => partial.write_at((i * size) as u64, piece).unwrap(),
+                _ => partial.write_parts_at((i * size) as u64, &[Bytes::copy_from_slice(piece)]).unwrap(),
             };
             match rng(&i)[0] % 4 {
                 0 => {}
-                1 => growing.hash_available().unwrap(),
+                1 => partial.hash_available().unwrap(),
                 _ => {
                     let (a, b) = piece.split_at(piece.len() * usize::from(rng(&i)[1]) / 256);
                     let parts = [a, &[], b].map(Bytes::copy_from_slice);
-                    growing.hash_written((i * size) as u64, &parts).unwrap();
+                    partial.hash_written((i * size) as u64, &parts).unwrap();
                 }
             }
         }
-        prop_assert_eq!(growing.missing(0..len as u64), None);
-        let object = growing.seal(len as u64).unwrap();
+        prop_assert_eq!(partial.first_missing_range(0..len as u64), None);
+        let object = partial.seal(len as u64).unwrap();
         prop_assert_eq!(object.0, *blake3::hash(&content).as_bytes());
-        prop_assert_eq!(&growing.bytes(0..len as u64).unwrap()[..], &content[..]);
+        prop_assert_eq!(&partial.read_bytes(0..len as u64).unwrap()[..], &content[..]);
     }
 }
 
@@ -67,82 +67,88 @@ proptest! {
 async fn first_piece_is_readable_without_disk_io() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let (content, partial) = (Bytes::from(content(2 * G)), dir.path().join("partial"));
+    let (content, partial) = (Bytes::from(content(2 * GROUP_LEN)), dir.path().join("partial"));
     let files = || fs::read_dir(&partial).unwrap().count();
     let begin = || {
-        let growing = store.begin(plan(URL, Some(2 * GROUP))).unwrap();
-        growing.write_parts_at(0, &[content.slice(..1000)]).unwrap();
-        assert_eq!((files(), growing.ready_bytes(0..1000).unwrap()), (0, content.slice(..1000)));
-        growing
+        let partial_object = store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).unwrap();
+        partial_object.write_parts_at(0, &[content.slice(..1000)]).unwrap();
+        assert_eq!((files(), partial_object.ready_bytes(0..1000).unwrap()), (0, content.slice(..1000)));
+        partial_object
     };
     // The first piece is written to disk when more data arrives or when it must be persisted.
-    let growing = begin();
-    growing.write_parts_at(1000, &[content.slice(1000..2000)]).unwrap();
-    assert_eq!((files(), growing.ready_bytes(0..2000).unwrap()), (1, content.slice(..2000)));
-    growing.discard();
-    let growing = begin();
-    growing.suspend().unwrap();
-    assert_eq!(store.resume_partial(growing.plan().key).unwrap().bytes(0..1000).unwrap(), content.slice(..1000));
-    growing.discard();
+    let partial_object = begin();
+    partial_object.write_parts_at(1000, &[content.slice(1000..2000)]).unwrap();
+    assert_eq!((files(), partial_object.ready_bytes(0..2000).unwrap()), (1, content.slice(..2000)));
+    partial_object.discard();
+    let partial_object = begin();
+    partial_object.suspend().unwrap();
+    assert_eq!(
+        store.resume_partial(partial_object.plan().key).unwrap().read_bytes(0..1000).unwrap(),
+        content.slice(..1000)
+    );
+    partial_object.discard();
     // A discarded download never appears in the directory.
-    let growing = begin();
-    growing.discard();
-    growing.write_parts_at(1000, &[content.slice(1000..)]).unwrap();
-    growing.seal(2 * GROUP).unwrap();
-    growing.publish().unwrap();
-    assert_eq!((files(), growing.ready_bytes(0..2 * GROUP).unwrap()), (0, content.clone()));
-    assert!(store.lookup(growing.plan().key).await.unwrap().is_none());
+    let partial_object = begin();
+    partial_object.discard();
+    partial_object.write_parts_at(1000, &[content.slice(1000..)]).unwrap();
+    partial_object.seal(2 * GROUP_BYTES).unwrap();
+    partial_object.publish().unwrap();
+    assert_eq!((files(), partial_object.ready_bytes(0..2 * GROUP_BYTES).unwrap()), (0, content.clone()));
+    assert!(store.lookup(partial_object.plan().key).await.unwrap().is_none());
     // After a disk error, new downloads create their file immediately until the disk recovers.
-    let growing = begin();
+    let partial_object = begin();
     fs::rename(&partial, dir.path().join("away")).unwrap();
-    assert!(growing.write_parts_at(1000, &[content.slice(1000..2000)]).is_err());
-    assert_eq!(growing.ready_bytes(0..1000).unwrap(), content.slice(..1000));
-    assert!(store.begin(plan(URL, Some(2 * GROUP))).is_err() && !store.is_ready_for(1));
+    assert!(partial_object.write_parts_at(1000, &[content.slice(1000..2000)]).is_err());
+    assert_eq!(partial_object.ready_bytes(0..1000).unwrap(), content.slice(..1000));
+    assert!(store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).is_err() && !store.is_ready_for(1));
     fs::rename(dir.path().join("away"), &partial).unwrap();
-    assert!(store.begin(plan(URL, Some(2 * GROUP))).is_ok() && store.is_ready_for(1));
+    assert!(store.begin_object(plan(URL, Some(2 * GROUP_BYTES))).is_ok() && store.is_ready_for(1));
 }
 
 #[test]
 fn received_bytes_are_never_overwritten() {
     let dir = tempfile::tempdir().unwrap();
-    let growing = begin(&dir, Some(1000), None);
-    assert!(growing.write_at(300, &[1; 100]).unwrap());
+    let partial = begin(&dir, Some(1000), None);
+    assert!(partial.write_at(300, &[1; 100]).unwrap());
     let parts = [Bytes::from(vec![2; 350]), Bytes::from(vec![2; 650])];
-    assert!(!growing.write_parts_at(0, &parts).unwrap(), "not all of it");
+    assert!(!partial.write_parts_at(0, &parts).unwrap(), "not all of it");
     let expected = [vec![2; 300], vec![1; 100], vec![2; 600]].concat();
-    assert_eq!(growing.bytes(0..1000).unwrap(), expected);
-    assert!(!growing.write_at(0, &[3; 1000]).unwrap());
-    assert_eq!(growing.seal(1000).unwrap().0, *blake3::hash(&expected).as_bytes());
-    assert_eq!(growing.bytes(0..1000).unwrap(), expected);
-    growing.suspend().unwrap();
-    assert!(growing.write_at(10, &[1; 10]).is_err(), "somebody else may have taken it up");
+    assert_eq!(partial.read_bytes(0..1000).unwrap(), expected);
+    assert!(!partial.write_at(0, &[3; 1000]).unwrap());
+    assert_eq!(partial.seal(1000).unwrap().0, *blake3::hash(&expected).as_bytes());
+    assert_eq!(partial.read_bytes(0..1000).unwrap(), expected);
+    partial.suspend().unwrap();
+    assert!(partial.write_at(10, &[1; 10]).is_err(), "somebody else may have taken it up");
 }
 
 #[test]
 fn missing_bytes_are_not_served() {
     for known in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let growing = begin(&dir, known.then_some(1000), None);
-        growing.write_at(100, &[1; 100]).unwrap();
-        growing.write_at(300, &[2; 100]).unwrap();
-        assert_eq!((growing.present_until(0), growing.present_until(150), growing.present_until(200)), (0, 200, 200));
-        assert_eq!((growing.missing(0..1000), growing.missing(150..400)), (Some(0..100), Some(200..300)));
-        assert!(growing.bytes(0..150).is_err() && growing.bytes(150..201).is_err());
-        assert_eq!(growing.bytes(150..200).unwrap(), vec![1; 50]);
-        assert!(growing.seal(1000).is_err(), "there are gaps");
-        assert_eq!(growing.write_at(950, &[0; 51]).is_err(), known, "past the end");
+        let partial = begin(&dir, known.then_some(1000), None);
+        partial.write_at(100, &[1; 100]).unwrap();
+        partial.write_at(300, &[2; 100]).unwrap();
+        assert_eq!((partial.present_until(0), partial.present_until(150), partial.present_until(200)), (0, 200, 200));
+        assert_eq!(
+            (partial.first_missing_range(0..1000), partial.first_missing_range(150..400)),
+            (Some(0..100), Some(200..300))
+        );
+        assert!(partial.read_bytes(0..150).is_err() && partial.read_bytes(150..201).is_err());
+        assert_eq!(partial.read_bytes(150..200).unwrap(), vec![1; 50]);
+        assert!(partial.seal(1000).is_err(), "there are gaps");
+        assert_eq!(partial.write_at(950, &[0; 51]).is_err(), known, "past the end");
     }
 }
 
 #[test]
 fn wrong_digest_is_detected_at_every_length() {
-    for len in [0, 1, G, G + 1, 3 * G] {
+    for len in [0, 1, GROUP_LEN, GROUP_LEN + 1, 3 * GROUP_LEN] {
         let dir = tempfile::tempdir().unwrap();
         let content = content(len);
-        let growing = begin(&dir, Some(len as u64), Some(sha256(b"something else")));
-        growing.write_at(0, &content).unwrap();
-        growing.hash_available().unwrap();
-        let fault = growing.seal(len as u64).unwrap_err();
+        let partial = begin(&dir, Some(len as u64), Some(sha256(b"something else")));
+        partial.write_at(0, &content).unwrap();
+        partial.hash_available().unwrap();
+        let fault = partial.seal(len as u64).unwrap_err();
         let Cause::WrongDigest { expected, got, .. } = fault.cause else { panic!("{fault}") };
         assert_eq!((&*expected, &*got), (&*sha256(b"something else").to_string(), &*sha256(&content).to_string()));
     }
@@ -167,35 +173,35 @@ fn vectored_write_stores_parts_in_order() {
 async fn unsealed_download_is_not_published_and_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let growing = store.begin(ObjectPlan { digest: Some(sha256(b"")), ..plan(URL, Some(10)) }).unwrap();
-    growing.write_at(0, &[0; 10]).unwrap();
-    assert!(growing.seal(10).is_err());
-    assert!(growing.publish().is_err());
-    assert!(store.lookup(growing.plan().key).await.unwrap().is_none());
-    growing.discard();
+    let partial = store.begin_object(ObjectPlan { digest: Some(sha256(b"")), ..plan(URL, Some(10)) }).unwrap();
+    partial.write_at(0, &[0; 10]).unwrap();
+    assert!(partial.seal(10).is_err());
+    assert!(partial.publish().is_err());
+    assert!(store.lookup(partial.plan().key).await.unwrap().is_none());
+    partial.discard();
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
     // Existing readers can continue.
-    assert_eq!(growing.bytes(0..10).unwrap(), vec![0; 10]);
-    drop(growing);
+    assert_eq!(partial.read_bytes(0..10).unwrap(), vec![0; 10]);
+    drop(partial);
     assert_eq!(store.usage().bytes, 0);
 }
 
 #[test]
 fn a_reader_on_another_thread_sees_only_what_was_written() {
-    let content = content(5 * G + 17);
+    let content = content(5 * GROUP_LEN + 17);
     for known in [true, false] {
         let dir = tempfile::tempdir().unwrap();
-        let growing = begin(&dir, known.then_some(content.len() as u64), None);
+        let partial = begin(&dir, known.then_some(content.len() as u64), None);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for (i, piece) in content.chunks(4099).enumerate() {
-                    growing.write_at(i as u64 * 4099, piece).unwrap();
+                    partial.write_at(i as u64 * 4099, piece).unwrap();
                 }
             });
             let mut at = 0;
             while at < content.len() {
-                let until = growing.present_until(at as u64) as usize;
-                assert!(growing.bytes(at as u64..until as u64).unwrap() == content[at..until]);
+                let until = partial.present_until(at as u64) as usize;
+                assert!(partial.read_bytes(at as u64..until as u64).unwrap() == content[at..until]);
                 at = until;
             }
         });
@@ -206,21 +212,22 @@ fn a_reader_on_another_thread_sees_only_what_was_written() {
 fn suspended_download_resumes_with_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let content = content(3 * G);
-    let growing = store.begin(ObjectPlan { digest: Some(sha256(&content)), ..plan(URL, Some(3 * GROUP)) }).unwrap();
-    growing.write_at(0, &content[..G + 5]).unwrap();
-    growing.write_at(2 * GROUP, &content[2 * G..]).unwrap();
-    growing.suspend().unwrap();
-    let key = growing.plan().key;
-    drop(growing);
-    let growing = store.resume_partial(key).unwrap();
-    assert_eq!(growing.missing(0..3 * GROUP), Some(GROUP + 5..2 * GROUP));
-    growing.write_at(GROUP + 5, &content[G + 5..2 * G]).unwrap();
-    assert_eq!(growing.seal(3 * GROUP).unwrap().0, *blake3::hash(&content).as_bytes());
-    growing.suspend().unwrap();
-    drop(growing);
+    let content = content(3 * GROUP_LEN);
+    let partial =
+        store.begin_object(ObjectPlan { digest: Some(sha256(&content)), ..plan(URL, Some(3 * GROUP_BYTES)) }).unwrap();
+    partial.write_at(0, &content[..GROUP_LEN + 5]).unwrap();
+    partial.write_at(2 * GROUP_BYTES, &content[2 * GROUP_LEN..]).unwrap();
+    partial.suspend().unwrap();
+    let key = partial.plan().key;
+    drop(partial);
+    let partial = store.resume_partial(key).unwrap();
+    assert_eq!(partial.first_missing_range(0..3 * GROUP_BYTES), Some(GROUP_BYTES + 5..2 * GROUP_BYTES));
+    partial.write_at(GROUP_BYTES + 5, &content[GROUP_LEN + 5..2 * GROUP_LEN]).unwrap();
+    assert_eq!(partial.seal(3 * GROUP_BYTES).unwrap().0, *blake3::hash(&content).as_bytes());
+    partial.suspend().unwrap();
+    drop(partial);
     // A damaged journal, a different file length or a missing journal prevents resuming.
-    let (journal, file) = (store.files().journal(&key), store.files().partial(&key));
+    let (journal, file) = (store.files().journal_path(&key), store.files().partial_path(&key));
     let record = fs::read(&journal).unwrap();
     for end in [0, 1, record.len() / 2, record.len() - 1] {
         fs::write(&journal, &record[..end]).unwrap();
@@ -228,7 +235,7 @@ fn suspended_download_resumes_with_its_data() {
     }
     fs::write(&journal, &record).unwrap();
     assert!(store.resume_partial(key).is_some());
-    File::options().write(true).open(&file).unwrap().set_len(GROUP).unwrap();
+    File::options().write(true).open(&file).unwrap().set_len(GROUP_BYTES).unwrap();
     assert!(store.resume_partial(key).is_none());
     fs::remove_file(&journal).unwrap();
     assert!(store.resume_partial(key).is_none());
@@ -238,19 +245,19 @@ fn suspended_download_resumes_with_its_data() {
 fn journal_with_more_bytes_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let growing = store.begin(plan(URL, Some(4 * GROUP))).unwrap();
-    growing.write_at(0, &content(G)).unwrap();
-    let less = growing.sync().unwrap();
-    growing.write_at(GROUP, &content(G)).unwrap();
+    let partial = store.begin_object(plan(URL, Some(4 * GROUP_BYTES))).unwrap();
+    partial.write_at(0, &content(GROUP_LEN)).unwrap();
+    let less = partial.sync().unwrap();
+    partial.write_at(GROUP_BYTES, &content(GROUP_LEN)).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..2 {
-            scope.spawn(|| (0..200).for_each(|_| growing.write_journal(less.clone()).unwrap()));
-            scope.spawn(|| (0..20).for_each(|_| growing.suspend().unwrap()));
+            scope.spawn(|| (0..200).for_each(|_| partial.write_journal(less.clone()).unwrap()));
+            scope.spawn(|| (0..20).for_each(|_| partial.suspend().unwrap()));
         }
     });
-    growing.write_journal(less).unwrap();
-    let resumed = store.resume_partial(growing.plan().key).unwrap();
-    assert_eq!(resumed.missing(0..4 * GROUP), Some(2 * GROUP..4 * GROUP));
+    partial.write_journal(less).unwrap();
+    let resumed = store.resume_partial(partial.plan().key).unwrap();
+    assert_eq!(resumed.first_missing_range(0..4 * GROUP_BYTES), Some(2 * GROUP_BYTES..4 * GROUP_BYTES));
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 2, "nothing else is left behind");
 }
 
@@ -258,19 +265,19 @@ fn journal_with_more_bytes_is_kept() {
 fn journal_update_is_due_after_enough_bytes_and_time() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    let growing = store.begin(plan(URL, Some(3 * JOURNAL_BYTES))).unwrap();
+    let partial = store.begin_object(plan(URL, Some(3 * JOURNAL_BYTES))).unwrap();
     let piece = vec![1; usize::try_from(JOURNAL_BYTES).unwrap()];
-    growing.write_at(0, &piece).unwrap();
-    assert!(!growing.is_record_due(), "it has only just begun");
+    partial.write_at(0, &piece).unwrap();
+    assert!(!partial.is_journal_due(), "it has only just begun");
     clock.advance(JOURNAL_INTERVAL);
-    assert!(growing.is_record_due());
-    growing.record().unwrap();
+    assert!(partial.is_journal_due());
+    partial.update_journal().unwrap();
     clock.advance(JOURNAL_INTERVAL);
-    assert!(!growing.is_record_due(), "nothing new");
-    growing.write_at(JOURNAL_BYTES, &piece).unwrap();
-    assert!(growing.is_record_due());
-    let key = growing.plan().key;
-    drop(growing);
+    assert!(!partial.is_journal_due(), "nothing new");
+    partial.write_at(JOURNAL_BYTES, &piece).unwrap();
+    assert!(partial.is_journal_due());
+    let key = partial.plan().key;
+    drop(partial);
     assert_eq!(store.resume_partial(key).unwrap().present_bytes(), JOURNAL_BYTES, "what has been recorded");
 }
 
@@ -278,9 +285,9 @@ fn journal_update_is_due_after_enough_bytes_and_time() {
 fn old_journal_is_never_applied_to_newer_download() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let older = store.begin(plan(URL, Some(GROUP))).unwrap();
-    older.write_at(0, &content(G)).unwrap();
-    let newer = store.begin(plan(URL, Some(GROUP))).unwrap();
+    let older = store.begin_object(plan(URL, Some(GROUP_BYTES))).unwrap();
+    older.write_at(0, &content(GROUP_LEN)).unwrap();
+    let newer = store.begin_object(plan(URL, Some(GROUP_BYTES))).unwrap();
     newer.write_at(0, &[1]).unwrap();
     older.suspend().unwrap();
     assert!(store.resume_partial(newer.plan().key).is_none());
@@ -290,10 +297,10 @@ fn old_journal_is_never_applied_to_newer_download() {
 async fn a_newer_download_of_the_same_key_wins() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let older = store.begin(plan(URL, Some(10))).unwrap();
+    let older = store.begin_object(plan(URL, Some(10))).unwrap();
     older.write_at(0, &[1; 10]).unwrap();
     older.seal(10).unwrap();
-    let newer = store.begin(plan(URL, Some(10))).unwrap();
+    let newer = store.begin_object(plan(URL, Some(10))).unwrap();
     newer.write_at(0, &[2; 10]).unwrap();
     newer.seal(10).unwrap();
     // The older download is complete for its readers, but lookups never find it, before or after the newer one is
@@ -302,42 +309,46 @@ async fn a_newer_download_of_the_same_key_wins() {
     assert!(store.lookup(older.plan().key).await.unwrap().is_none());
     let entry = newer.publish().unwrap();
     assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().object, entry.object);
-    assert_eq!(store.open_blob(&entry).await.unwrap().bytes(0..10).await.unwrap(), vec![2; 10]);
-    assert_eq!(older.bytes(0..10).unwrap(), vec![1; 10], "its readers are not disturbed");
+    assert_eq!(store.open_blob(&entry).await.unwrap().read_bytes(0..10).await.unwrap(), vec![2; 10]);
+    assert_eq!(older.read_bytes(0..10).unwrap(), vec![1; 10], "its readers are not disturbed");
 }
 
 #[test]
 fn corrupted_partial_file_is_not_resumed() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
-    let content = content(4 * G);
+    let content = content(4 * GROUP_LEN);
     let key = Url::parse(URL).unwrap().key_hash();
     let suspended = || {
-        let growing = store.begin(plan(URL, Some(4 * GROUP))).unwrap();
-        growing.write_at(0, &content[..G + 5]).unwrap();
-        growing.write_at(2 * GROUP, &content[2 * G..3 * G + 7]).unwrap();
-        growing.suspend().unwrap();
+        let partial = store.begin_object(plan(URL, Some(4 * GROUP_BYTES))).unwrap();
+        partial.write_at(0, &content[..GROUP_LEN + 5]).unwrap();
+        partial.write_at(2 * GROUP_BYTES, &content[2 * GROUP_LEN..3 * GROUP_LEN + 7]).unwrap();
+        partial.suspend().unwrap();
     };
     let flip = |at: u64| {
-        let file = File::options().read(true).write(true).open(store.files().partial(&key)).unwrap();
+        let file = File::options().read(true).write(true).open(store.files().partial_path(&key)).unwrap();
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
         file.write_all_at(&[!byte[0]], at).unwrap();
     };
     // Damage is detected in a complete group, after it, and in a part that arrived out of order. Missing ranges are not
     // checked.
-    for (at, is_there) in
-        [(70, true), (GROUP + 4, true), (3 * GROUP + 6, true), (GROUP + 5, false), (4 * GROUP - 1, false)]
-    {
+    for (at, is_there) in [
+        (70, true),
+        (GROUP_BYTES + 4, true),
+        (3 * GROUP_BYTES + 6, true),
+        (GROUP_BYTES + 5, false),
+        (4 * GROUP_BYTES - 1, false),
+    ] {
         suspended();
         flip(at);
         assert_eq!(store.resume_partial(key).is_none(), is_there, "{at}");
     }
     // A journal written by an earlier version has no checksum.
     suspended();
-    let record = fs::read(store.files().journal(&key)).unwrap();
+    let record = fs::read(store.files().journal_path(&key)).unwrap();
     let record = files::verify_checksum(&record).unwrap();
     let older = files::with_checksum(&record[..record.len() - 33]);
-    fs::write(store.files().journal(&key), older).unwrap();
+    fs::write(store.files().journal_path(&key), older).unwrap();
     assert!(store.resume_partial(key).is_some());
 }

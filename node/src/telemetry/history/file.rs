@@ -12,10 +12,10 @@ use super::ring::Slot;
 use super::{History, TOTALS_FIELDS, TrafficTotals};
 
 /// The number of records that hold the totals. They are written alternately, so one of them is always intact.
-const TOTALS: usize = 2;
+const TOTALS_RECORDS: usize = 2;
 
 /// The size of a record in bytes. A record consists of a start time, the sums and a checksum.
-const RECORD: usize = LAYOUT.record();
+const RECORD_BYTES: usize = LAYOUT.record_bytes();
 
 /// A version of the record format. The name is part of every checksum, so that a record of one version cannot be
 /// mistaken for another.
@@ -30,20 +30,20 @@ const LAYOUT: Layout = Layout { name: "imirror history 2", sums: TOTALS_FIELDS }
 const PREVIOUS_LAYOUT: Layout = Layout { name: "imirror history 1", sums: TOTALS_FIELDS - 1 };
 
 impl Layout {
-    const fn record(&self) -> usize {
+    const fn record_bytes(&self) -> usize {
         8 + self.sums * 8 + 8
     }
 }
 
 /// The open history file, which takes about 190 KB on disk.
 #[derive(Debug)]
-pub struct File {
+pub struct HistoryFile {
     file: std::fs::File,
     /// A sequence number for the totals. It selects the record to write next, and identifies the newer one on reading.
     turn: u64,
 }
 
-impl File {
+impl HistoryFile {
     /// Opens or creates the file (mode 0640) and loads its intact records.
     ///
     /// If the file is new, the history is imported from `earlier`, the file of the previous format. That file is left
@@ -54,25 +54,25 @@ impl File {
     pub fn open(path: &Path, earlier: &Path) -> io::Result<(Self, History)> {
         let file = OpenOptions::new().create(true).read(true).write(true).truncate(false).mode(0o640).open(path)?;
         let mut bytes = Vec::new();
-        (&file).take(size(&History::default()) as u64).read_to_end(&mut bytes)?;
+        (&file).take(file_size(&History::default()) as u64).read_to_end(&mut bytes)?;
         let (turn, history) = match (bytes.is_empty(), std::fs::File::open(earlier)) {
             (true, Ok(earlier)) => {
-                earlier.take(size(&History::default()) as u64).read_to_end(&mut bytes)?;
-                decode(&bytes, &PREVIOUS_LAYOUT)
+                earlier.take(file_size(&History::default()) as u64).read_to_end(&mut bytes)?;
+                decode_history(&bytes, &PREVIOUS_LAYOUT)
             }
-            _ => decode(&bytes, &LAYOUT),
+            _ => decode_history(&bytes, &LAYOUT),
         };
         Ok((Self { file, turn }, history))
     }
 
     /// Writes the changed records. Blocks on the disk, but does not sync, because losing a minute of statistics is
     /// acceptable.
-    pub fn write(&mut self, changes: Changes) -> io::Result<()> {
+    pub fn write(&mut self, changes: HistoryChanges) -> io::Result<()> {
         self.turn += 1;
-        let place = (self.turn % TOTALS as u64) as usize;
-        self.file.write_all_at(&encode(self.turn, &changes.total), (place * RECORD) as u64)?;
+        let place = (self.turn % TOTALS_RECORDS as u64) as usize;
+        self.file.write_all_at(&encode_record(self.turn, &changes.total), (place * RECORD_BYTES) as u64)?;
         for (place, slot) in changes.slots {
-            self.file.write_all_at(&encode(slot.start, &slot.sums), (place * RECORD) as u64)?;
+            self.file.write_all_at(&encode_record(slot.start, &slot.sums), (place * RECORD_BYTES) as u64)?;
         }
         Ok(())
     }
@@ -80,34 +80,34 @@ impl File {
 
 /// The records that have changed since the history was last written.
 #[derive(Debug)]
-pub struct Changes {
+pub struct HistoryChanges {
     total: TrafficTotals,
     slots: Vec<(usize, Slot)>,
 }
 
 impl History {
     /// Returns the changes since the last call.
-    pub fn take_changes(&mut self) -> Changes {
-        let mut first = TOTALS;
+    pub fn take_changes(&mut self) -> HistoryChanges {
+        let mut first = TOTALS_RECORDS;
         let mut slots = Vec::new();
         for ring in &mut self.rings {
             let len = ring.len();
             slots.extend(ring.take_unwritten().map(|(place, slot)| (first + place, slot)));
             first += len;
         }
-        Changes { total: self.total, slots }
+        HistoryChanges { total: self.total, slots }
     }
 }
 
-fn size(history: &History) -> usize {
-    (TOTALS + history.rings.iter().map(super::Ring::len).sum::<usize>()) * RECORD
+fn file_size(history: &History) -> usize {
+    (TOTALS_RECORDS + history.rings.iter().map(super::Ring::len).sum::<usize>()) * RECORD_BYTES
 }
 
 /// Decodes the intact records of a file. Returns the sequence number of the newer totals, and the history.
-fn decode(bytes: &[u8], layout: &Layout) -> (u64, History) {
+fn decode_history(bytes: &[u8], layout: &Layout) -> (u64, History) {
     let mut history = History::default();
-    let mut records = bytes.chunks(layout.record()).map(|bytes| record(bytes, layout));
-    let totals = records.by_ref().take(TOTALS).flatten();
+    let mut records = bytes.chunks(layout.record_bytes()).map(|bytes| decode_record(bytes, layout));
+    let totals = records.by_ref().take(TOTALS_RECORDS).flatten();
     let (turn, total) = totals.max_by_key(|(turn, _)| *turn).unwrap_or_default();
     history.total = total;
     for ring in &mut history.rings {
@@ -120,19 +120,19 @@ fn decode(bytes: &[u8], layout: &Layout) -> (u64, History) {
     (turn, history)
 }
 
-fn encode(start: u64, sums: &TrafficTotals) -> [u8; RECORD] {
-    let mut record = [0; RECORD];
-    let numbers = std::iter::once(start).chain(sums.numbers());
+fn encode_record(start: u64, sums: &TrafficTotals) -> [u8; RECORD_BYTES] {
+    let mut record = [0; RECORD_BYTES];
+    let numbers = std::iter::once(start).chain(sums.to_numbers());
     for (field, number) in record.chunks_mut(8).zip(numbers) {
         field.copy_from_slice(&number.to_le_bytes());
     }
-    let check = checksum(&record[..RECORD - 8], &LAYOUT);
-    record[RECORD - 8..].copy_from_slice(&check);
+    let check = checksum(&record[..RECORD_BYTES - 8], &LAYOUT);
+    record[RECORD_BYTES - 8..].copy_from_slice(&check);
     record
 }
 
-fn record(bytes: &[u8], layout: &Layout) -> Option<(u64, TrafficTotals)> {
-    let (fields, sum) = bytes.split_at_checked(layout.record() - 8)?;
+fn decode_record(bytes: &[u8], layout: &Layout) -> Option<(u64, TrafficTotals)> {
+    let (fields, sum) = bytes.split_at_checked(layout.record_bytes() - 8)?;
     if sum != checksum(fields, layout) {
         return None;
     }
@@ -154,34 +154,37 @@ fn checksum(fields: &[u8], layout: &Layout) -> [u8; 8] {
 mod tests {
     use super::*;
     use crate::os::clock::Timestamp;
-    use crate::telemetry::history::Span;
+    use crate::telemetry::history::TimeSpan;
 
-    fn sums(n: u64) -> TrafficTotals {
+    fn example_totals(n: u64) -> TrafficTotals {
         TrafficTotals { bytes_from_disk: n, bytes_to_clients: 3 * n, ..TrafficTotals::default() }
     }
 
-    fn kept(dir: &Path) -> (File, History) {
-        File::open(&dir.join("traffic"), &dir.join("history")).unwrap()
+    fn open_history(dir: &Path) -> (HistoryFile, History) {
+        HistoryFile::open(&dir.join("traffic"), &dir.join("history")).unwrap()
     }
 
     #[test]
     fn history_survives_a_restart_and_keeps_counting() {
         let dir = tempfile::tempdir().unwrap();
         let at = Timestamp(1_793_526_185_007);
-        let (mut file, mut history) = kept(dir.path());
+        let (mut file, mut history) = open_history(dir.path());
         for round in 1..=3 {
-            history.record(Timestamp(at.0 + round * 2000), sums(round * 10));
+            history.record(Timestamp(at.0 + round * 2000), example_totals(round * 10));
             file.write(history.take_changes()).unwrap();
         }
         assert!(history.take_changes().slots.is_empty());
-        let (mut file, mut again) = kept(dir.path());
-        assert_eq!((again.total(), again.series(Span::Hour, at)), (sums(30), history.series(Span::Hour, at)));
+        let (mut file, mut again) = open_history(dir.path());
+        assert_eq!(
+            (again.total(), again.series(TimeSpan::Hour, at)),
+            (example_totals(30), history.series(TimeSpan::Hour, at))
+        );
         // After a restart, the process's counters start from zero again.
-        again.record(Timestamp(at.0 + 10_000), sums(1));
+        again.record(Timestamp(at.0 + 10_000), example_totals(1));
         file.write(again.take_changes()).unwrap();
-        assert_eq!(kept(dir.path()).1.total(), sums(31));
+        assert_eq!(open_history(dir.path()).1.total(), example_totals(31));
         let len = std::fs::metadata(dir.path().join("traffic")).unwrap().len();
-        assert!(len <= size(&history) as u64 && size(&history) < 200_000, "{len}");
+        assert!(len <= file_size(&history) as u64 && file_size(&history) < 200_000, "{len}");
     }
 
     /// The test builds the file byte by byte, in the format that the first version wrote.
@@ -204,10 +207,10 @@ mod tests {
             file[before + place * 104..][..104].copy_from_slice(&record(start, 50, 20));
         }
         std::fs::write(dir.path().join("history"), &file).unwrap();
-        let (mut new, mut history) = kept(dir.path());
+        let (mut new, mut history) = open_history(dir.path());
         let check = |history: &History| {
             assert_eq!((history.total().bytes_saved, history.total().hits), (800, 8));
-            assert_eq!(history.hours(at, 9).iter().map(|(_, sums)| sums.bytes_saved).collect::<Vec<_>>(), [30]);
+            assert_eq!(history.hourly_totals(at, 9).iter().map(|(_, sums)| sums.bytes_saved).collect::<Vec<_>>(), [30]);
             assert_eq!(history.since(Timestamp(at.0 - 600_000), at).bytes_saved, 30);
         };
         check(&history);
@@ -215,7 +218,7 @@ mod tests {
         new.write(history.take_changes()).unwrap();
         assert!(std::fs::read(dir.path().join("history")).unwrap() == file);
         std::fs::remove_file(dir.path().join("history")).unwrap();
-        check(&kept(dir.path()).1);
+        check(&open_history(dir.path()).1);
     }
 
     #[test]
@@ -223,33 +226,33 @@ mod tests {
         let mut history = History::default();
         let day = Timestamp(1_793_491_200_000);
         for hour in 0..5 {
-            history.record(Timestamp(day.0 + hour * 3_600_000), sums(hour * 7));
+            history.record(Timestamp(day.0 + hour * 3_600_000), example_totals(hour * 7));
         }
         let (whole, now) = (bytes_of(&mut history), Timestamp(day.0 + 5 * 3_600_000));
-        assert_eq!(decode(&whole, &LAYOUT).1.hours(now, 9).len(), 5);
+        assert_eq!(decode_history(&whole, &LAYOUT).1.hourly_totals(now, 9).len(), 5);
         let (mut seen_without, mut seen_older) = (0, 0);
-        for torn in 0..whole.len() / RECORD {
+        for torn in 0..whole.len() / RECORD_BYTES {
             let mut bytes = whole.clone();
-            bytes[torn * RECORD + 9] ^= 1;
-            let (_, read) = decode(&bytes, &LAYOUT);
-            seen_without += usize::from(read.hours(now, 9).len() == 4);
+            bytes[torn * RECORD_BYTES + 9] ^= 1;
+            let (_, read) = decode_history(&bytes, &LAYOUT);
+            seen_without += usize::from(read.hourly_totals(now, 9).len() == 4);
             seen_older += usize::from(read.total() != history.total());
-            assert!(read.hours(now, 9).len() >= 4);
+            assert!(read.hourly_totals(now, 9).len() >= 4);
         }
         assert_eq!((seen_without, seen_older), (5, 1), "each record once, and the newer of the totals");
         // Decoding a truncated file must not panic.
-        for len in [0, 1, RECORD - 1, RECORD, RECORD + 50, whole.len() - 1] {
-            decode(&whole[..len], &LAYOUT);
+        for len in [0, 1, RECORD_BYTES - 1, RECORD_BYTES, RECORD_BYTES + 50, whole.len() - 1] {
+            decode_history(&whole[..len], &LAYOUT);
         }
     }
 
     /// Returns the contents that the history file would have after its first write.
     fn bytes_of(history: &mut History) -> Vec<u8> {
-        let mut bytes = vec![0; size(history)];
+        let mut bytes = vec![0; file_size(history)];
         let changes = history.take_changes();
-        bytes[RECORD..2 * RECORD].copy_from_slice(&encode(1, &changes.total));
+        bytes[RECORD_BYTES..2 * RECORD_BYTES].copy_from_slice(&encode_record(1, &changes.total));
         for (place, slot) in changes.slots {
-            bytes[place * RECORD..][..RECORD].copy_from_slice(&encode(slot.start, &slot.sums));
+            bytes[place * RECORD_BYTES..][..RECORD_BYTES].copy_from_slice(&encode_record(slot.start, &slot.sums));
         }
         bytes
     }

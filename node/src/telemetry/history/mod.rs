@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::status::Traffic;
 use crate::os::clock::Timestamp;
-pub use file::{Changes, File};
+pub use file::{HistoryChanges, HistoryFile};
 use ring::Ring;
-pub use site::{Counts, SiteHistory};
+pub use site::{SiteHistory, TotalsByNode};
 
 /// Traffic totals for some period, such as one interval or the time since the node started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ const TOTALS_FIELDS: usize = 12;
 
 /// The time range and resolution of a series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Span {
+pub enum TimeSpan {
     /// One hour in intervals of 10 seconds.
     Hour,
     /// Two days in intervals of 5 minutes.
@@ -102,7 +102,7 @@ pub struct History {
     last: Option<(Timestamp, TrafficTotals)>,
 }
 
-impl Span {
+impl TimeSpan {
     const ALL: [Self; 3] = [Self::Hour, Self::Days, Self::Month];
 
     /// Parses the name of a span as it appears in a URL.
@@ -130,7 +130,11 @@ impl Span {
 
 impl Default for History {
     fn default() -> Self {
-        Self { rings: Span::ALL.map(|span| Ring::new(span.dimensions())), total: TrafficTotals::default(), last: None }
+        Self {
+            rings: TimeSpan::ALL.map(|span| Ring::new(span.dimensions())),
+            total: TrafficTotals::default(),
+            last: None,
+        }
     }
 }
 
@@ -167,11 +171,11 @@ impl History {
     /// Returns the traffic between `since` and `now`, to a precision of 5 minutes. Only the last two days are covered.
     pub fn since(&self, since: Timestamp, now: Timestamp) -> TrafficTotals {
         let range = since.unix_seconds()..=now.unix_seconds();
-        self.ring(Span::Days).within(range).fold(TrafficTotals::default(), |sum, (_, sums)| sum.plus(sums))
+        self.ring(TimeSpan::Days).within(range).fold(TrafficTotals::default(), |sum, (_, sums)| sum.plus(sums))
     }
 
     /// Returns the rates for the last hour, two days or month, ending with the interval that contains `now`.
-    pub fn series(&self, span: Span, now: Timestamp) -> Series {
+    pub fn series(&self, span: TimeSpan, now: Timestamp) -> Series {
         let ring = self.ring(span);
         let (start, sums) = ring.last(now.unix_seconds());
         // The last interval is incomplete, so divide by its elapsed time. Use at least two seconds, because one sample
@@ -193,7 +197,7 @@ impl History {
     }
 
     /// Returns only the last two intervals of [`History::series`].
-    pub fn recent(&self, span: Span, now: Timestamp) -> Series {
+    pub fn recent(&self, span: TimeSpan, now: Timestamp) -> Series {
         let mut series = self.series(span, now);
         let left_out = series.memory.len().saturating_sub(2);
         series.start += series.step * left_out as u64;
@@ -203,19 +207,20 @@ impl History {
         series
     }
 
-    /// Returns hourly totals for the last `hours` hours, newest first. Hours in which the node was not running are
-    /// omitted.
-    pub fn hours(&self, now: Timestamp, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
-        let first = now.before(Duration::from_secs(3600) * u32::try_from(hours.saturating_sub(1)).unwrap_or(u32::MAX));
+    /// Returns hourly totals for the last `hours` hours, newest first. Hours in which the node was not running
+    /// are omitted.
+    pub fn hourly_totals(&self, now: Timestamp, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
+        let first =
+            now.earlier_by(Duration::from_secs(3600) * u32::try_from(hours.saturating_sub(1)).unwrap_or(u32::MAX));
         let from = first.unix_seconds() / 3600 * 3600;
-        let ring = self.ring(Span::Month);
+        let ring = self.ring(TimeSpan::Month);
         let mut found: Vec<_> =
             ring.within(from..=now.unix_seconds()).map(|(at, s)| (Timestamp(at * 1000), *s)).collect();
         found.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
         found
     }
 
-    fn ring(&self, span: Span) -> &Ring {
+    fn ring(&self, span: TimeSpan) -> &Ring {
         &self.rings[span as usize]
     }
 }
@@ -250,25 +255,25 @@ impl TrafficTotals {
 
     /// Adds two sets of totals, field by field.
     pub fn plus(&self, other: &Self) -> Self {
-        self.with(other, u64::saturating_add)
+        self.combine(other, u64::saturating_add)
     }
 
     fn since(&self, earlier: &Self) -> Self {
-        self.with(earlier, u64::saturating_sub)
+        self.combine(earlier, u64::saturating_sub)
     }
 
     /// Returns the field-by-field maximum.
     fn max(&self, other: &Self) -> Self {
-        self.with(other, u64::max)
+        self.combine(other, u64::max)
     }
 
-    fn with(&self, other: &Self, each: fn(u64, u64) -> u64) -> Self {
-        let (a, b) = (self.numbers(), other.numbers());
+    fn combine(&self, other: &Self, each: fn(u64, u64) -> u64) -> Self {
+        let (a, b) = (self.to_numbers(), other.to_numbers());
         Self::from_numbers(std::array::from_fn(|i| each(a[i], b[i])))
     }
 
     /// Returns the fields in declaration order, which is also their order in the history file.
-    fn numbers(&self) -> [u64; TOTALS_FIELDS] {
+    fn to_numbers(&self) -> [u64; TOTALS_FIELDS] {
         let s = self;
         [
             s.bytes_from_memory,

@@ -21,7 +21,7 @@ const NODES_MAX: usize = 1024;
 const SAME_DAY: Duration = Duration::from_secs(12 * 3600);
 
 /// Traffic totals by node ID.
-pub type Counts = BTreeMap<String, PersistentTotals>;
+pub type TotalsByNode = BTreeMap<String, PersistentTotals>;
 
 /// This node's copy of the site's traffic totals.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,12 +32,12 @@ pub struct SiteHistory {
     /// This node's totals when its identity last changed, as happens when a machine is cloned. The site already counts
     /// this traffic under the former ID.
     before: PersistentTotals,
-    nodes: Counts,
+    nodes: TotalsByNode,
 }
 
 impl PersistentTotals {
     /// Merges two snapshots of the same node's totals, keeping the more recent values.
-    fn join(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.total = self.total.max(&other.total);
         match self.midnight.cmp(&other.midnight) {
             Ordering::Less => (self.midnight, self.today) = (other.midnight, other.today),
@@ -63,20 +63,20 @@ impl SiteHistory {
         if self.own != own {
             let former = std::mem::replace(&mut self.own, own);
             let under_former = counted.since(&self.before);
-            self.nodes.entry(former).or_default().join(&under_former);
+            self.nodes.entry(former).or_default().merge(&under_former);
             self.before = *counted;
         }
         self
     }
 
     /// Returns the totals to report to peers, which are `counted` minus the traffic under a former identity.
-    pub fn own(&self, counted: &PersistentTotals) -> PersistentTotals {
+    pub fn own_totals(&self, counted: &PersistentTotals) -> PersistentTotals {
         counted.since(&self.before)
     }
 
     /// Updates this node's own entry from its current totals.
-    pub fn count(&mut self, counted: &PersistentTotals, now: Timestamp) {
-        let (node, own) = (self.own.clone(), self.own(counted));
+    pub fn record_own(&mut self, counted: &PersistentTotals, now: Timestamp) {
+        let (node, own) = (self.own.clone(), self.own_totals(counted));
         self.merge(&node, own, now);
     }
 
@@ -96,11 +96,11 @@ impl SiteHistory {
         let is_ahead = reported.midnight > now && reported.midnight.since(now) > SAME_DAY;
         let reported =
             if is_ahead { PersistentTotals { total: reported.total, ..PersistentTotals::default() } } else { reported };
-        self.nodes.entry(node.to_owned()).or_default().join(&reported);
+        self.nodes.entry(node.to_owned()).or_default().merge(&reported);
     }
 
     /// Returns the totals of all known nodes, to be sent to peers.
-    pub fn counts(&self) -> &Counts {
+    pub fn counts(&self) -> &TotalsByNode {
         &self.nodes
     }
 
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const HOUR: u64 = 3_600_000;
+    const HOUR_MILLIS: u64 = 3_600_000;
     const START: Timestamp = Timestamp(1_793_534_400_000);
 
     fn saved(bytes: u64) -> TrafficTotals {
@@ -166,10 +166,10 @@ mod tests {
                 self.counted = PersistentTotals { midnight, today: TrafficTotals::default(), ..self.counted };
             }
             self.counted.total = self.counted.total.max(&self.known.own_total());
-            self.known.count(&self.counted, now);
+            self.known.record_own(&self.counted, now);
         }
 
-        fn hears(&mut self, counts: &Counts, now: Timestamp) {
+        fn receive_counts(&mut self, counts: &TotalsByNode, now: Timestamp) {
             counts.iter().for_each(|(node, kept)| self.known.merge(node, *kept, now));
             self.tick(now);
         }
@@ -198,7 +198,7 @@ mod tests {
         Hours(u64),
     }
 
-    fn steps() -> impl Strategy<Value = Vec<Step>> {
+    fn random_steps() -> impl Strategy<Value = Vec<Step>> {
         let node = 0..4usize;
         let step = prop_oneof![
             6 => (node.clone(), 1..1000u32).prop_map(|(node, bytes)| Step::Serve(node, bytes)),
@@ -217,15 +217,15 @@ mod tests {
     fn exchange(nodes: &mut [Node], a: usize, b: usize, now: Timestamp) {
         if a != b && nodes[a].is_up && nodes[b].is_up {
             let counts = nodes[a].known.counts().clone();
-            nodes[b].hears(&counts, now);
+            nodes[b].receive_counts(&counts, now);
             let counts = nodes[b].known.counts().clone();
-            nodes[a].hears(&counts, now);
+            nodes[a].receive_counts(&counts, now);
         }
     }
 
     proptest! {
         #[test]
-        fn displayed_total_never_decreases_and_nothing_counts_twice(steps in steps()) {
+        fn displayed_total_never_decreases_and_nothing_counts_twice(steps in random_steps()) {
             let mut nodes: Vec<Node> = (0..4).map(|i| Node { id: format!("n{i}"), ..Node::default() }).collect();
             let (mut now, mut served, mut renamed, mut has_lost) = (START, 0, 0, false);
             nodes.iter_mut().for_each(|node| node.start(now));
@@ -266,7 +266,7 @@ mod tests {
                         has_lost = true;
                         (nodes[i].on_disk, nodes[i].seen) = Default::default();
                     }
-                    Step::Hours(hours) => now = Timestamp(now.0 + hours * HOUR),
+                    Step::Hours(hours) => now = Timestamp(now.0 + hours * HOUR_MILLIS),
                     _ => {}
                 }
             }
@@ -285,13 +285,13 @@ mod tests {
     #[test]
     fn daily_totals_tolerate_time_zones_and_wrong_clocks() {
         let mut known = SiteHistory::default().resumed("site".into(), "a".into(), &PersistentTotals::default());
-        let midnight = Timestamp(START.0 + HOUR / 2);
+        let midnight = Timestamp(START.0 + HOUR_MILLIS / 2);
         let kept = |hours: i64, bytes: u64| PersistentTotals {
-            midnight: Timestamp(midnight.0.wrapping_add_signed(hours * HOUR as i64)),
+            midnight: Timestamp(midnight.0.wrapping_add_signed(hours * HOUR_MILLIS as i64)),
             today: saved(bytes),
             total: saved(10 * bytes),
         };
-        let now = Timestamp(midnight.0 + HOUR);
+        let now = Timestamp(midnight.0 + HOUR_MILLIS);
         known.merge("a", kept(0, 1), now);
         known.merge("two hours west", kept(2, 10), now);
         known.merge("gone since yesterday", kept(-24, 100), now);

@@ -1,7 +1,7 @@
 use super::*;
 use proptest::prelude::*;
 
-const DAY: u64 = 86_400_000;
+const DAY_MILLIS: u64 = 86_400_000;
 
 /// Noon on an arbitrary day, in milliseconds since 1970.
 const NOON: u64 = 1_793_534_400_000;
@@ -15,13 +15,13 @@ fn constant_traffic_gives_the_same_rate_at_all_resolutions() {
     let mut history = History::default();
     let (mut at, mut counted) = (NOON, 0);
     // Simulate 1,000 bytes per second for forty days, sampled every ten seconds.
-    while at <= NOON + 40 * DAY {
+    while at <= NOON + 40 * DAY_MILLIS {
         history.record(Timestamp(at), upstream(counted));
         at += 10_000;
         counted += 10_000;
     }
     let now = Timestamp(at - 10_000);
-    for (span, seconds) in [(Span::Hour, 3600), (Span::Days, 2 * 86_400), (Span::Month, 31 * 86_400)] {
+    for (span, seconds) in [(TimeSpan::Hour, 3600), (TimeSpan::Days, 2 * 86_400), (TimeSpan::Month, 31 * 86_400)] {
         let series = history.series(span, now);
         assert_eq!(series.upstream.len() as u64 * series.step, seconds);
         assert_eq!(series.start + seconds, now.unix_seconds() / series.step * series.step + series.step);
@@ -30,9 +30,9 @@ fn constant_traffic_gives_the_same_rate_at_all_resolutions() {
         assert!(series.memory.iter().all(|rate| *rate == Some(0)));
     }
     assert_eq!(history.total().bytes_from_upstream, 40 * 86_400_000);
-    let six = history.since(now.before(Duration::from_secs(6 * 3600)), now);
+    let six = history.since(now.earlier_by(Duration::from_secs(6 * 3600)), now);
     assert_eq!(six.bytes_from_upstream, 6 * 3_600_000 + 10_000);
-    let hours = history.hours(now, 3);
+    let hours = history.hourly_totals(now, 3);
     assert_eq!(hours.iter().map(|(at, _)| now.since(*at).as_secs() / 3600).collect::<Vec<_>>(), [0, 1, 2]);
     assert_eq!(hours[1].1.bytes_from_upstream, 3_600_000);
 }
@@ -43,13 +43,13 @@ fn gaps_and_expired_intervals_have_no_rate() {
     history.record(Timestamp(NOON), upstream(0));
     history.record(Timestamp(NOON + 1000), upstream(50));
     history.record(Timestamp(NOON + 30_000), upstream(80));
-    let series = history.series(Span::Hour, Timestamp(NOON + 30_000));
+    let series = history.series(TimeSpan::Hour, Timestamp(NOON + 30_000));
     assert_eq!(series.upstream[356..], [Some(5), None, None, Some(15)], "30 bytes in the two seconds before");
-    let recent = history.recent(Span::Hour, Timestamp(NOON + 30_000));
+    let recent = history.recent(TimeSpan::Hour, Timestamp(NOON + 30_000));
     assert_eq!((recent.start, recent.upstream), (NOON / 1000 + 20, vec![None, Some(15)]));
     assert_eq!(series.upstream[355], None, "before the start");
     // An hour later the query maps to the same slots, whose contents have now expired.
-    let later = history.series(Span::Hour, Timestamp(NOON + 30_000 + 3_600_000));
+    let later = history.series(TimeSpan::Hour, Timestamp(NOON + 30_000 + 3_600_000));
     assert!(later.upstream.iter().all(Option::is_none));
 }
 
@@ -101,10 +101,10 @@ fn out_of_order_samples_are_not_counted_twice() {
 
 #[test]
 fn span_names_round_trip() {
-    for span in Span::ALL {
-        assert_eq!(Span::from_name(span.name()), Some(span));
+    for span in TimeSpan::ALL {
+        assert_eq!(TimeSpan::from_name(span.name()), Some(span));
     }
-    assert_eq!(Span::from_name("year"), None);
+    assert_eq!(TimeSpan::from_name("year"), None);
 }
 
 proptest! {

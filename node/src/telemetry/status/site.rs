@@ -60,7 +60,7 @@ const REPORTED_MAX: usize = 100;
 
 impl Report {
     /// Builds a node's report from its status and health.
-    pub fn of(status: Status, health: Health) -> Self {
+    pub fn from_status(status: Status, health: Health) -> Self {
         let Status {
             mut downloads,
             history,

@@ -3,11 +3,11 @@
 use super::*;
 
 /// Returns a client whose successive DNS lookups yield `responses`, and a counter of those lookups.
-fn resolving(clock: &Clock, responses: &[&[&str]]) -> (Upstreams, Arc<AtomicUsize>) {
-    resolving_and_trusting(clock, responses, Tls::default())
+fn client_with_resolver(clock: &Clock, responses: &[&[&str]]) -> (Upstreams, Arc<AtomicUsize>) {
+    resolving_and_trusting(clock, responses, TlsClient::default())
 }
 
-fn resolving_and_trusting(clock: &Clock, responses: &[&[&str]], tls: Tls) -> (Upstreams, Arc<AtomicUsize>) {
+fn resolving_and_trusting(clock: &Clock, responses: &[&[&str]], tls: TlsClient) -> (Upstreams, Arc<AtomicUsize>) {
     let responses: Vec<Vec<IpAddr>> =
         responses.iter().map(|response| response.iter().map(|a| a.parse().unwrap()).collect()).collect();
     let count = Arc::new(AtomicUsize::new(0));
@@ -17,41 +17,44 @@ fn resolving_and_trusting(clock: &Clock, responses: &[&[&str]], tls: Tls) -> (Up
         .map(|net| AllowedDestination { net: net.parse().unwrap(), port: None });
     let config = config::Upstream { allow: allow.into(), ..config(None) };
     let resolver = HostResolver::with_system(system, clock.clone());
-    (Upstreams::with(&config, ListenAddress { port: 1, addresses: Vec::new() }, resolver, tls, clock.clone()), count)
+    (
+        Upstreams::from_parts(&config, ListenAddress { port: 1, addresses: Vec::new() }, resolver, tls, clock.clone()),
+        count,
+    )
 }
 
 #[tokio::test(start_paused = true)]
 async fn unresponsive_address_delays_only_first_request() {
-    let origin = Origin::start(vec![vec![Say(OK)], vec![Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     // This address accepts connections but never responds.
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
-    let (client, _) = resolving(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
+    let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     for seconds in [5, 0] {
         let start = tokio::time::Instant::now();
         let response = client.fetch(get(url.clone())).await.unwrap();
         assert_eq!((response.via, start.elapsed().as_secs()), (Hop::Direct(origin.address), seconds));
-        assert!(client.down(&url).is_none());
+        assert!(client.outage_fault(&url).is_none());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn stalled_tls_handshake_falls_back_to_another_address() {
     let (tls, roots) = identity("mirror.example.org", (2000, 2100));
-    let origin = Origin::start(vec![vec![tls, Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     let _silent = std::net::TcpListener::bind(("127.0.0.3", port)).unwrap();
     let responses: [&[&str]; 1] = [&["127.0.0.3", "127.0.0.1"]];
-    let (client, _) = resolving_and_trusting(&Clock::manual(Timestamp(0)), &responses, Tls::trusting(roots));
+    let (client, _) = resolving_and_trusting(&Clock::manual(Timestamp(0)), &responses, TlsClient::trusting(roots));
     let url = Url::parse(&format!("https://mirror.example.org:{port}/")).unwrap();
     assert_eq!(client.fetch(get(url.clone())).await.unwrap().via, Hop::Direct(origin.address));
-    assert!(client.down(&url).is_none());
+    assert!(client.outage_fault(&url).is_none());
 }
 
 #[tokio::test]
 async fn closed_connection_falls_back_to_another_address() {
-    let origin = Origin::start(vec![vec![Say(OK)], vec![Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
     let port = origin.address.port();
     let broken = TcpListener::bind(("127.0.0.3", port)).await.unwrap();
     let breaking = tasks::spawn("broken", async move {
@@ -62,7 +65,7 @@ async fn closed_connection_falls_back_to_another_address() {
             read_request(&mut stream).await;
         }
     });
-    let (client, _) = resolving(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
+    let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.3", "127.0.0.1"]]);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     for _ in 0..2 {
         assert_eq!(client.fetch(get(url.clone())).await.unwrap().via, Hop::Direct(origin.address));
@@ -86,8 +89,8 @@ async fn forbidden_destinations_are_never_dialled() {
         let url = Url::parse(&format!("http://{host}:{port}/")).unwrap();
         let fault = client.send(get(url.clone())).await.err().unwrap();
         assert_eq!((fault.error_source, fault.label()), (ErrorSource::Client, "destination-forbidden"), "{host}");
-        assert!(client.tunnel(url.host(), port, &HeaderMap::new(), TIMEOUT.connect).await.is_err());
-        assert!(client.down(&url).is_none());
+        assert!(client.open_tunnel(url.host(), port, &HeaderMap::new(), TIMEOUT.connect).await.is_err());
+        assert!(client.outage_fault(&url).is_none());
     }
     // This node itself stays forbidden even where the address is permitted.
     let own = ListenAddress { port, addresses: Vec::new() };
@@ -97,35 +100,35 @@ async fn forbidden_destinations_are_never_dialled() {
 }
 
 /// A listener on 127.0.0.2 that must not receive any connection.
-struct Unvisited(std::net::TcpListener);
+struct UnusedListener(std::net::TcpListener);
 
-impl Unvisited {
+impl UnusedListener {
     fn listen(port: u16) -> Self {
         let listener = std::net::TcpListener::bind(("127.0.0.2", port)).unwrap();
         listener.set_nonblocking(true).unwrap();
         Self(listener)
     }
 
-    fn check(&self) {
+    fn assert_unused(&self) {
         assert_eq!(self.0.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock, "somebody has come");
     }
 }
 
 #[tokio::test]
 async fn only_permitted_addresses_of_a_host_are_dialled() {
-    let origin = Origin::start(vec![vec![Say(OK)], vec![Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Say(OK_RESPONSE)]]).await;
     let port = origin.address.port();
-    let inner = Unvisited::listen(port);
+    let inner = UnusedListener::listen(port);
     let url = Url::parse(&format!("http://mirror.example.org:{port}/")).unwrap();
     // In the second case, nothing listens on `::1`, so the next permitted address is tried immediately.
     for response in [&["127.0.0.2", "127.0.0.1"][..], &["::1", "127.0.0.2", "127.0.0.1"]] {
-        let (client, asked) = resolving(&Clock::manual(Timestamp(0)), &[response]);
+        let (client, asked) = client_with_resolver(&Clock::manual(Timestamp(0)), &[response]);
         let response = client.send(get(url.clone())).await.unwrap();
         assert_eq!((response.via, asked.load(Ordering::SeqCst)), (Hop::Direct(origin.address), 1));
     }
-    let (client, _) = resolving(&Clock::manual(Timestamp(0)), &[&["127.0.0.2", "127.0.0.4"]]);
+    let (client, _) = client_with_resolver(&Clock::manual(Timestamp(0)), &[&["127.0.0.2", "127.0.0.4"]]);
     assert_eq!(client.send(get(url)).await.err().unwrap().label(), "destination-forbidden");
-    inner.check();
+    inner.assert_unused();
 }
 
 #[tokio::test]
@@ -133,15 +136,15 @@ async fn dns_rebinding_to_forbidden_address_is_blocked() {
     let last = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
     let origin = Origin::start(vec![vec![Say(last)]]).await;
     let port = origin.address.port();
-    let inner = Unvisited::listen(port);
+    let inner = UnusedListener::listen(port);
     let url = Url::parse(&format!("http://rebind.example.org:{port}/")).unwrap();
     let clock = Clock::manual(Timestamp(0));
-    let (client, asked) = resolving(&clock, &[&["127.0.0.1"], &["127.0.0.2"]]);
-    assert_eq!(read(client.send(get(url.clone())).await.unwrap()).await.unwrap(), "ok");
+    let (client, asked) = client_with_resolver(&clock, &[&["127.0.0.1"], &["127.0.0.2"]]);
+    assert_eq!(read_body(client.send(get(url.clone())).await.unwrap()).await.unwrap(), "ok");
     clock.advance(Duration::from_secs(60));
     assert_eq!(client.send(get(url)).await.err().unwrap().label(), "destination-forbidden");
     assert_eq!((asked.load(Ordering::SeqCst), origin.accepted()), (2, 1));
-    inner.check();
+    inner.assert_unused();
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::*;
 async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
     let response = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: X-Hop\r\nX-Hop: 1\r\nX-End: 2\r\n\r\nok";
     let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nContent-Length: 9\r\n\r\n2\r\nok\r\n0\r\n\r\n";
-    let origin = Origin::start(vec![vec![Say(response), Say(chunked), Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(response), Say(chunked), Say(OK_RESPONSE)]]).await;
     let client = client();
     let mut request = get(origin.url("/a?b"));
     request.headers.insert("connection", "close, x-mine".parse().unwrap());
@@ -18,11 +18,11 @@ async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
     assert_eq!(response.body.length(), Some(2));
     assert_eq!(response.via, Hop::Direct(origin.address));
     assert!(response.headers.get("x-end").is_some() && response.headers.get("x-hop").is_none());
-    assert_eq!(read(response).await.unwrap(), "ok");
+    assert_eq!(read_body(response).await.unwrap(), "ok");
     let response = client.send(get(origin.url("/"))).await.unwrap();
     assert!(response.headers.is_empty() && response.body.length().is_none());
-    assert_eq!(read(response).await.unwrap(), "ok");
-    assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(read_body(response).await.unwrap(), "ok");
+    assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(origin.accepted(), 1);
     let expected = format!("GET /a?b HTTP/1.1\r\nHost: {}\r\nUser-Agent: test\r\n\r\n", origin.address);
     assert_eq!(origin.requests()[0], expected);
@@ -36,7 +36,7 @@ async fn every_response_starts_with_a_small_piece() {
     for _ in 0..3 {
         let mut body = client.send(get(origin.url("/"))).await.unwrap().body;
         let mut pieces = Vec::new();
-        while let Some(piece) = body.chunk().await.unwrap() {
+        while let Some(piece) = body.next_chunk().await.unwrap() {
             pieces.push(piece.len());
         }
         assert_eq!(pieces.iter().sum::<usize>(), 1_000_000);
@@ -48,10 +48,11 @@ async fn every_response_starts_with_a_small_piece() {
 #[tokio::test]
 async fn connection_is_pooled_after_last_byte_or_empty_body() {
     let head = "HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n";
-    let origin = Origin::start(vec![vec![Say(OK), Say(head), Say("HTTP/1.1 204 No\r\n\r\n"), Say(OK)]]).await;
+    let origin =
+        Origin::start(vec![vec![Say(OK_RESPONSE), Say(head), Say("HTTP/1.1 204 No\r\n\r\n"), Say(OK_RESPONSE)]]).await;
     let client = client();
     let mut response = client.send(get(origin.url("/"))).await.unwrap();
-    assert_eq!(response.body.chunk().await.unwrap().unwrap(), "ok");
+    assert_eq!(response.body.next_chunk().await.unwrap().unwrap(), "ok");
     let second = client.send(Request { method: Method::HEAD, ..get(origin.url("/")) }).await.unwrap();
     assert_eq!(second.headers[CONTENT_LENGTH], "1000");
     assert!(second.body.is_end_stream());
@@ -63,10 +64,12 @@ async fn connection_is_pooled_after_last_byte_or_empty_body() {
 
 #[tokio::test]
 async fn dead_idle_connection_is_replaced_transparently() {
-    let mut origin = Origin::start(vec![vec![Say(OK), CloseNow], vec![Say(OK), Hang], vec![Say(OK)]]).await;
+    let mut origin =
+        Origin::start(vec![vec![Say(OK_RESPONSE), CloseNow], vec![Say(OK_RESPONSE), Hang], vec![Say(OK_RESPONSE)]])
+            .await;
     let client = client();
     for _ in 0..2 {
-        assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+        assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
         if origin.accepted() == 1 {
             origin.closed.recv().await.unwrap();
         }
@@ -77,11 +80,11 @@ async fn dead_idle_connection_is_replaced_transparently() {
 #[tokio::test]
 async fn only_idempotent_requests_are_resent_after_connection_closes() {
     // The first connection accepts a second request and closes without a response.
-    let dies = || vec![Say(OK), Say("")];
+    let dies = || vec![Say(OK_RESPONSE), Say("")];
     for (method, accepted, answered) in [(Method::GET, 2, true), (Method::DELETE, 2, true), (Method::POST, 2, true)] {
-        let origin = Origin::start(vec![dies(), vec![Say(OK)]]).await;
+        let origin = Origin::start(vec![dies(), vec![Say(OK_RESPONSE)]]).await;
         let client = client();
-        read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap();
+        read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap();
         let request = Request { method: method.clone(), ..get(origin.url("/second")) };
         assert_eq!(client.send(request).await.is_ok(), answered);
         assert_eq!(origin.accepted(), accepted);
@@ -90,10 +93,10 @@ async fn only_idempotent_requests_are_resent_after_connection_closes() {
         assert_eq!(seconds, if method == Method::POST { 1 } else { 2 });
     }
     // A request is not retried once part of the response has arrived.
-    let half = vec![Say(OK), Say("HTTP/1.1 200 OK\r\nCont")];
-    let origin = Origin::start(vec![half, vec![Say(OK)]]).await;
+    let half = vec![Say(OK_RESPONSE), Say("HTTP/1.1 200 OK\r\nCont")];
+    let origin = Origin::start(vec![half, vec![Say(OK_RESPONSE)]]).await;
     let client = client();
-    read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap();
+    read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap();
     assert_eq!(client.send(get(origin.url("/"))).await.err().unwrap().label(), "truncated");
     assert_eq!(origin.accepted(), 1);
 }
@@ -150,26 +153,26 @@ async fn truncated_and_malformed_responses_are_classified() {
 async fn broken_body_keeps_failing_and_connection_is_not_reused() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc";
     let surplus = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nevil";
-    let origin = Origin::start(vec![vec![Say(short)], vec![Say(surplus), Hang], vec![Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(short)], vec![Say(surplus), Hang], vec![Say(OK_RESPONSE)]]).await;
     let client = client();
     let mut response = client.send(get(origin.url("/"))).await.unwrap();
-    while response.body.chunk().await.is_ok() {}
-    assert!(response.body.chunk().await.is_err());
+    while response.body.next_chunk().await.is_ok() {}
+    assert!(response.body.next_chunk().await.is_err());
     // Bytes after the end of a response must not be used as the next response.
-    assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
-    assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
+    assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), "ok");
     assert_eq!(origin.accepted(), 3);
 }
 
 #[tokio::test]
 async fn hundreds_of_packages_come_over_a_few_connections() {
-    let origin = Origin::start(vec![vec![Say(OK); 400]; 100]).await;
+    let origin = Origin::start(vec![vec![Say(OK_RESPONSE); 400]; 100]).await;
     let (client, origin) = (client(), &origin);
     let fetched = (0..400).map(|i| {
         let client = client.clone();
         async move {
             let url = origin.url(&format!("/pool/p{i}_1_amd64.deb"));
-            assert_eq!(read(client.fetch(get(url)).await.unwrap()).await.unwrap(), "ok");
+            assert_eq!(read_body(client.fetch(get(url)).await.unwrap()).await.unwrap(), "ok");
         }
     });
     futures_util::future::join_all(fetched.collect::<Vec<_>>()).await;
@@ -193,17 +196,17 @@ async fn missing_headers_and_stalled_body_time_out() {
     let fault = client.send(get(origin.url("/"))).await.err().unwrap();
     assert_eq!(fault.cause, Cause::NoResponse { host: "127.0.0.1".into(), waited_ms: 20_000 });
     let mut response = client.send(get(origin.url("/"))).await.unwrap();
-    assert_eq!(response.body.chunk().await.unwrap().unwrap(), "abc");
-    let fault = response.body.chunk().await.unwrap_err();
+    assert_eq!(response.body.next_chunk().await.unwrap().unwrap(), "abc");
+    let fault = response.body.next_chunk().await.unwrap_err();
     assert_eq!(fault.cause, Cause::Stalled { host: "127.0.0.1".into(), waited_ms: 20_000 });
-    assert_eq!(response.body.chunk().await.unwrap_err(), fault);
+    assert_eq!(response.body.next_chunk().await.unwrap_err(), fault);
 }
 
 #[tokio::test(start_paused = true)]
 async fn trickling_body_does_not_time_out() {
     let head = Say("HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n");
     let origin = Origin::start(vec![vec![head, Trickle]]).await;
-    assert_eq!(read(client().fetch(get(origin.url("/"))).await.unwrap()).await.unwrap().len(), 100);
+    assert_eq!(read_body(client().fetch(get(origin.url("/"))).await.unwrap()).await.unwrap().len(), 100);
 }
 
 /// A body that a test sends piece by piece.
@@ -218,7 +221,7 @@ fn piecewise() -> (mpsc::Sender<Result<&'static str, &'static str>>, RequestBody
 
 #[tokio::test(start_paused = true)]
 async fn progressing_upload_extends_response_timeout() {
-    let origin = Origin::start(vec![vec![Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)]]).await;
     let (pieces, body) = piecewise();
     let request = Request { method: Method::PUT, body: Some(body), ..get(origin.url("/")) };
     let sending = client();
@@ -236,7 +239,7 @@ async fn progressing_upload_extends_response_timeout() {
 
 #[tokio::test]
 async fn upload_keeps_length_and_interruption_is_blamed_on_client() {
-    let origin = Origin::start(vec![vec![Say(OK)], vec![Hang]]).await;
+    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)], vec![Hang]]).await;
     let client = client();
     let (pieces, body) = piecewise();
     let mut request = Request { method: Method::POST, body: Some(body), ..get(origin.url("/")) };
@@ -250,7 +253,7 @@ async fn upload_keeps_length_and_interruption_is_blamed_on_client() {
     let request = Request { method: Method::POST, body: Some(body), ..get(origin.url("/")) };
     let fault = client.send(request).await.err().unwrap();
     assert_eq!((fault.error_source, fault.label()), (ErrorSource::Client, "bad-request"));
-    assert!(client.down(&origin.url("/")).is_none());
+    assert!(client.outage_fault(&origin.url("/")).is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -260,14 +263,14 @@ async fn rate_limit_delays_reader_without_stall_timeout() {
     let origin = Origin::start(vec![vec![Say(response)]]).await;
     let client = client_of(&config::Upstream { rate_limit: Some(1000), ..config(None) });
     let start = tokio::time::Instant::now();
-    assert_eq!(read(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), body);
+    assert_eq!(read_body(client.send(get(origin.url("/"))).await.unwrap()).await.unwrap(), body);
     let seconds = start.elapsed().as_secs();
     assert!((80..=101).contains(&seconds), "{seconds} virtual seconds");
 }
 
 #[tokio::test]
 async fn response_is_readable_through_body_trait() {
-    let origin = Origin::start(vec![vec![Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(OK_RESPONSE)]]).await;
     let response = client().send(get(origin.url("/"))).await.unwrap();
     assert_eq!(response.body.size_hint().exact(), Some(2));
     assert_eq!(response.body.collect().await.unwrap().to_bytes(), "ok");

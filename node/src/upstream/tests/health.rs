@@ -15,10 +15,13 @@ async fn unresponsive_host_is_down_until_probe_succeeds() {
         request.headers.insert(USER_AGENT, "test".parse().unwrap());
         request.headers.insert(AUTHORIZATION, "Basic dTpw".parse().unwrap());
         assert_eq!(client.fetch(request).await.err().unwrap().label(), "no-answer");
-        assert_eq!(client.down(&origin.url("/other")).map(|fault| fault.label()), is_down.then_some("no-answer"));
+        assert_eq!(
+            client.outage_fault(&origin.url("/other")).map(|fault| fault.label()),
+            is_down.then_some("no-answer")
+        );
     }
-    assert_eq!(client.health().len(), 1);
-    while client.down(&origin.url("/")).is_some() {
+    assert_eq!(client.failing_hosts().len(), 1);
+    while client.outage_fault(&origin.url("/")).is_some() {
         // The sleep uses virtual time, so the test does not really wait for the probes.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -48,16 +51,16 @@ async fn probes_of_down_host_back_off_exponentially() {
 async fn retry_after_marks_url_busy_until_next_success() {
     let busy = "HTTP/1.1 503 Busy\r\nRetry-After: 9999\r\nContent-Length: 0\r\n\r\n";
     let plain = "HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n";
-    let origin = Origin::start(vec![vec![Say(plain), Say(busy), Say(OK)]]).await;
+    let origin = Origin::start(vec![vec![Say(plain), Say(busy), Say(OK_RESPONSE)]]).await;
     let clock = Clock::manual(Timestamp(0));
     let client = Upstreams::new(&config(None), ListenAddress { port: 1, addresses: Vec::new() }, clock.clone());
     client.fetch(get(origin.url("/"))).await.unwrap();
-    assert!(client.down(&origin.url("/")).is_none());
+    assert!(client.outage_fault(&origin.url("/")).is_none());
     client.fetch(get(origin.url("/"))).await.unwrap();
-    assert_eq!(client.down(&origin.url("/")).unwrap().label(), "status");
-    assert!(client.down(&origin.url("/other")).is_none(), "it speaks for its own path");
+    assert_eq!(client.outage_fault(&origin.url("/")).unwrap().label(), "status");
+    assert!(client.outage_fault(&origin.url("/other")).is_none(), "it speaks for its own path");
     client.fetch(get(origin.url("/"))).await.unwrap();
-    assert!(client.down(&origin.url("/")).is_none());
+    assert!(client.outage_fault(&origin.url("/")).is_none());
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,9 +69,9 @@ async fn slow_or_busy_page_does_not_mark_host_down() {
     let origin = Origin::start(vec![vec![Hang], vec![Say(busy)]]).await;
     let client = client();
     assert_eq!(client.send(get(origin.url("/slow"))).await.err().unwrap().label(), "no-answer");
-    assert!(client.down(&origin.url("/")).is_none());
+    assert!(client.outage_fault(&origin.url("/")).is_none());
     assert_eq!(client.send(get(origin.url("/busy"))).await.unwrap().status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(client.down(&origin.url("/")).is_none());
+    assert!(client.outage_fault(&origin.url("/")).is_none());
 }
 
 #[tokio::test]
@@ -77,7 +80,7 @@ async fn refused_connection_marks_host_down() {
     let url = Url::parse(&format!("http://{unused}/")).unwrap();
     let client = client();
     assert_eq!(client.send(get(url.clone())).await.err().unwrap().label(), "refused");
-    assert_eq!(client.down(&url).unwrap().label(), "refused");
+    assert_eq!(client.outage_fault(&url).unwrap().label(), "refused");
 }
 
 #[tokio::test]
@@ -89,16 +92,16 @@ async fn reachability_is_rechecked_after_record_expires() {
     let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
     for (passed, last_tried) in [(0, 0), (9, 0), (1, 10)] {
         clock.advance(minutes(passed));
-        assert!(client.reaches(&origin.url("/")).await);
-        // `reaches` can return before the response arrives, so wait for the record.
-        let host = (RecordKind::Host, origin.address.to_string());
+        assert!(client.is_reachable(&origin.url("/")).await);
+        // `is_reachable` can return before the response arrives, so wait for the record.
+        let host = (FailureScope::Host, origin.address.to_string());
         while client.0.records.get(&host).is_none_or(|record| record.since != Timestamp(0) + minutes(last_tried)) {
             tokio::task::yield_now().await;
         }
     }
     assert_eq!(origin.requests().len(), 2);
     let slow = Origin::start(vec![vec![Hang]]).await;
-    assert!(client.reaches(&slow.url("/")).await, "its answer may be on its way");
+    assert!(client.is_reachable(&slow.url("/")).await, "its answer may be on its way");
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    while client.reaches(&Url::parse(&format!("http://{unused}/")).unwrap()).await {}
+    while client.is_reachable(&Url::parse(&format!("http://{unused}/")).unwrap()).await {}
 }

@@ -30,7 +30,7 @@ use crate::os::tasks;
 #[derive(Clone)]
 enum Step {
     /// Reads a request, then writes this response.
-    Answer(&'static str),
+    Respond(&'static str),
     /// Reads a request, then waits until the client disconnects.
     Hang,
     /// Closes the connection with a TCP reset.
@@ -43,7 +43,7 @@ enum Step {
     Tls(tokio_rustls::TlsAcceptor),
 }
 
-use Step::{Answer as Say, CloseNow, Hang, Reset, Trickle};
+use Step::{CloseNow, Hang, Reset, Respond as Say, Trickle};
 
 /// A server that runs one script per accepted connection, in order.
 struct Origin {
@@ -64,7 +64,7 @@ impl Origin {
             for script in connections {
                 let (stream, _) = listener.accept().await.unwrap();
                 count.fetch_add(1, Ordering::SeqCst);
-                tasks::spawn("connection", play(stream, script, log.clone(), close.clone()));
+                tasks::spawn("connection", play_script(stream, script, log.clone(), close.clone()));
             }
             // Further connections were not expected: they are counted and left waiting.
             let mut surplus = Vec::new();
@@ -94,7 +94,7 @@ impl Origin {
     }
 }
 
-async fn play(
+async fn play_script(
     mut stream: TcpStream,
     script: Vec<Step>,
     log: Arc<Mutex<Vec<String>>>,
@@ -187,9 +187,9 @@ fn get(url: Url) -> Request {
     Request { method: Method::GET, url, headers: HeaderMap::new(), body: None, timeouts: TIMEOUT }
 }
 
-async fn read(mut response: UpstreamResponse) -> Result<String, Fault> {
+async fn read_body(mut response: UpstreamResponse) -> Result<String, Fault> {
     let mut all = Vec::new();
-    while let Some(chunk) = response.body.chunk().await? {
+    while let Some(chunk) = response.body.next_chunk().await? {
         all.extend_from_slice(&chunk);
     }
     Ok(String::from_utf8(all).unwrap())
@@ -200,10 +200,10 @@ async fn outcome(steps: &[Step]) -> Result<(u16, String), &'static str> {
     let origin = Origin::start(vec![steps.to_vec()]).await;
     let response = client().send(get(origin.url("/"))).await.map_err(|fault| fault.label())?;
     let status = response.status.as_u16();
-    Ok((status, read(response).await.map_err(|fault| fault.label())?))
+    Ok((status, read_body(response).await.map_err(|fault| fault.label())?))
 }
 
-const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 /// Returns a TLS step with a CA-issued certificate for `name` that is valid during `years`, and the CA's root
 /// certificate.
@@ -221,11 +221,11 @@ fn identity(name: &str, years: (i32, i32)) -> (Step, Vec<CertificateDer<'static>
     leaf.not_before = rcgen::date_time_ymd(years.0, 1, 1);
     leaf.not_after = rcgen::date_time_ymd(years.1, 1, 1);
     let certificate = leaf.signed_by(&key, &issuer).unwrap();
-    (served(&certificate, &key), vec![root.der().clone()])
+    (tls_step(&certificate, &key), vec![root.der().clone()])
 }
 
 /// Returns a TLS step that presents this certificate.
-fn served(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Step {
+fn tls_step(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Step {
     let server = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -238,8 +238,8 @@ fn served(certificate: &rcgen::Certificate, key: &rcgen::KeyPair) -> Step {
     Step::Tls(Arc::new(server).into())
 }
 
-fn trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'static>>) -> Upstreams {
+fn client_trusting(config: &config::Upstream, certificates: Vec<CertificateDer<'static>>) -> Upstreams {
     let own = ListenAddress { port: 1, addresses: Vec::new() };
     let clock = Clock::manual(Timestamp(0));
-    Upstreams::with(config, own, HostResolver::new(clock.clone()), Tls::trusting(certificates), clock)
+    Upstreams::from_parts(config, own, HostResolver::new(clock.clone()), TlsClient::trusting(certificates), clock)
 }

@@ -7,16 +7,16 @@ async fn redirects_are_followed_only_to_permitted_destinations() {
     let secret = Origin::start(vec![]).await;
     let to_secret = format!("HTTP/1.1 302 Found\r\nLocation: {}\r\nContent-Length: 4\r\n\r\naway", secret.url("/"));
     let relative = "HTTP/1.1 301 Moved\r\nLocation: ../b?c\r\nContent-Length: 5\r\n\r\nmoved";
-    let origin = Origin::start(vec![vec![Say(relative), Say(OK), Say(to_secret.leak())]]).await;
+    let origin = Origin::start(vec![vec![Say(relative), Say(OK_RESPONSE), Say(to_secret.leak())]]).await;
     let itself = ListenAddress { port: secret.address.port(), addresses: Vec::new() };
     let client = Upstreams::new(&config(None), itself, Clock::manual(Timestamp(0)));
     let response = client.fetch(get(origin.url("/x/y/a"))).await.unwrap();
     assert_eq!(response.url, origin.url("/x/b?c"));
-    assert_eq!(read(response).await.unwrap(), "ok");
+    assert_eq!(read_body(response).await.unwrap(), "ok");
     // A redirect to a blocked destination is passed to the client, which may be allowed to follow it.
     let response = client.fetch(get(origin.url("/"))).await.unwrap();
     assert!(response.status == StatusCode::FOUND && response.headers[LOCATION] == secret.url("/").to_string());
-    assert_eq!(read(response).await.unwrap(), "away");
+    assert_eq!(read_body(response).await.unwrap(), "away");
     assert_eq!((origin.accepted(), secret.accepted()), (1, 0));
 }
 
@@ -32,7 +32,7 @@ async fn redirect_loops_and_long_chains_fail() {
     assert_eq!(fault(vec![to("/0")]).await, Some("redirect-loop"));
     assert_eq!(fault(vec![to("/1"), to("/0")]).await, Some("redirect-loop"));
     assert_eq!(fault((1..20).map(|i| to(&format!("/{i}"))).collect()).await, Some("redirect-loop"));
-    assert_eq!(fault((1..=10).map(|i| to(&format!("/{i}"))).chain([Say(OK)]).collect()).await, None);
+    assert_eq!(fault((1..=10).map(|i| to(&format!("/{i}"))).chain([Say(OK_RESPONSE)]).collect()).await, None);
     // A redirect without a supported target is returned as an ordinary response.
     assert_eq!(fault(vec![to("ftp://example.org/")]).await, None);
     assert_eq!(fault(vec![Say("HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n")]).await, None);
@@ -41,18 +41,18 @@ async fn redirect_loops_and_long_chains_fail() {
 #[tokio::test]
 async fn redirect_to_untrusted_server_is_passed_to_client() {
     let ((tls, _), (_, others)) = (identity("127.0.0.1", (2000, 2100)), identity("127.0.0.1", (2000, 2100)));
-    let secure = Origin::start(vec![vec![tls, Say(OK)]]).await;
+    let secure = Origin::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
     let place = format!("https://{}/a", secure.address);
     let away = format!("HTTP/1.1 301 Moved\r\nLocation: {place}\r\nContent-Length: 0\r\n\r\n").leak();
     let origin = Origin::start(vec![vec![Say(away)]]).await;
-    let client = trusting(&config(None), others);
+    let client = client_trusting(&config(None), others);
     let response = client.fetch(get(origin.url("/a"))).await.unwrap();
     assert!(response.status.as_u16() == 301 && response.headers[LOCATION] == place);
 }
 
 #[tokio::test]
 async fn credentials_are_not_sent_to_another_server_after_redirect() {
-    let second = Origin::start(vec![vec![Say(OK)]]).await;
+    let second = Origin::start(vec![vec![Say(OK_RESPONSE)]]).await;
     let away = format!("HTTP/1.1 307 Away\r\nLocation: {}\r\nContent-Length: 0\r\n\r\n", second.url("/")).leak();
     let same = "HTTP/1.1 307 Here\r\nLocation: /same\r\nContent-Length: 0\r\n\r\n";
     let first = Origin::start(vec![vec![Say(same), Say(away)]]).await;

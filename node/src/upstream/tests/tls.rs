@@ -5,11 +5,11 @@ use super::*;
 #[tokio::test]
 async fn tls_is_verified_and_its_connections_are_kept() {
     let (tls, roots) = identity("127.0.0.1", (2000, 2100));
-    let origin = Origin::start(vec![vec![tls, Say(OK), Say(OK)]]).await;
-    let client = trusting(&config(None), roots);
+    let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE), Say(OK_RESPONSE)]]).await;
+    let client = client_trusting(&config(None), roots);
     let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
     for _ in 0..2 {
-        assert_eq!(read(client.send(get(url.clone())).await.unwrap()).await.unwrap(), "ok");
+        assert_eq!(read_body(client.send(get(url.clone())).await.unwrap()).await.unwrap(), "ok");
     }
     assert_eq!(origin.accepted(), 1);
 }
@@ -19,7 +19,7 @@ async fn second_connection_resumes_the_tls_session() {
     let (Step::Tls(acceptor), roots) = identity("127.0.0.1", (2000, 2100)) else { unreachable!() };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("https://{}/", listener.local_addr().unwrap())).unwrap();
-    let client = trusting(&config(None), roots);
+    let client = client_trusting(&config(None), roots);
     for expected in [rustls::HandshakeKind::Full, rustls::HandshakeKind::Resumed] {
         let serve = async {
             let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
@@ -42,7 +42,7 @@ async fn plain_http_port_is_reported_as_not_using_tls() {
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
         let _ = stream.read_to_end(&mut Vec::new()).await;
     });
-    let client = trusting(&config(None), identity("127.0.0.1", (2000, 2100)).1);
+    let client = client_trusting(&config(None), identity("127.0.0.1", (2000, 2100)).1);
     let fault = client.send(get(url)).await.err().unwrap();
     assert!(fault.label() == "tls" && fault.to_string().contains("does not use TLS"), "{fault}");
 }
@@ -57,13 +57,13 @@ async fn tls_with_anything_wrong_fails_closed() {
         ("127.0.0.1", (2000, 2100), Some(foreign_roots), "SSL_CERT_FILE"),
     ] {
         let (tls, own_roots) = identity(name, years);
-        let origin = Origin::start(vec![vec![tls, Say(OK)]]).await;
-        let client = trusting(&config(None), roots.unwrap_or(own_roots));
+        let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
+        let client = client_trusting(&config(None), roots.unwrap_or(own_roots));
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
         let fault = client.send(get(url.clone())).await.err().unwrap();
         assert_eq!(fault.label(), "tls", "{name} {years:?}: {fault}");
         assert!(fault.to_string().contains(advice), "{fault}");
-        assert!(origin.requests().is_empty() && client.down(&url).is_some());
+        assert!(origin.requests().is_empty() && client.outage_fault(&url).is_some());
     }
 }
 
@@ -71,7 +71,7 @@ async fn tls_with_anything_wrong_fails_closed() {
 #[tokio::test]
 async fn self_signed_certificate_in_trust_store_is_accepted() {
     const HOST: &str = "127.0.0.1";
-    const YEARS: (i32, i32) = (2000, 2100);
+    const VALID_YEARS: (i32, i32) = (2000, 2100);
     let own = |name: &str, years: (i32, i32), is_ca| {
         let key = rcgen::KeyPair::generate().unwrap();
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
@@ -80,18 +80,18 @@ async fn self_signed_certificate_in_trust_store_is_accepted() {
         (params.not_before, params.not_after) =
             (rcgen::date_time_ymd(years.0, 1, 1), rcgen::date_time_ymd(years.1, 1, 1));
         let certificate = params.self_signed(&key).unwrap();
-        (served(&certificate, &key), vec![certificate.der().clone()])
+        (tls_step(&certificate, &key), vec![certificate.der().clone()])
     };
-    let others = identity(HOST, YEARS).1;
+    let others = identity(HOST, VALID_YEARS).1;
     for ((tls, certificate), is_trusted, output) in [
-        (own(HOST, YEARS, true), true, ""),
-        (own(HOST, YEARS, false), true, ""),
-        (own("other.example.org", YEARS, true), true, "no subjectAltName"),
+        (own(HOST, VALID_YEARS, true), true, ""),
+        (own(HOST, VALID_YEARS, false), true, ""),
+        (own("other.example.org", VALID_YEARS, true), true, "no subjectAltName"),
         (own(HOST, (2000, 2001), true), true, "renew the certificate"),
-        (own(HOST, YEARS, true), false, "certificate: CaUsedAsEndEntity; the server's administrator"),
+        (own(HOST, VALID_YEARS, true), false, "certificate: CaUsedAsEndEntity; the server's administrator"),
     ] {
-        let origin = Origin::start(vec![vec![tls, Say(OK)]]).await;
-        let client = trusting(&config(None), if is_trusted { certificate } else { others.clone() });
+        let origin = Origin::start(vec![vec![tls, Say(OK_RESPONSE)]]).await;
+        let client = client_trusting(&config(None), if is_trusted { certificate } else { others.clone() });
         let url = Url::parse(&format!("https://{}/", origin.address)).unwrap();
         let fault = client.send(get(url)).await.err().map(|fault| fault.to_string()).unwrap_or_default();
         assert!(fault.contains(output) && fault.is_empty() == output.is_empty(), "{output}: {fault}");
