@@ -16,7 +16,14 @@ const FRAME: &str = sources!("setup/frame.sh");
 /// The other parts of the setup script. They only define functions and variables. Package managers are set up in this
 /// order.
 const SETUP_PARTS: &str = sources!(
+    "setup/options.sh",
+    "setup/package.sh",
+    "setup/messages.sh",
+    "setup/nodes.sh",
+    "setup/binary.sh",
     "setup/files.sh",
+    "setup/file_list.sh",
+    "setup/status.sh",
     "setup/earlier.sh",
     "setup/path.sh",
     "setup/services.sh",

@@ -2,6 +2,9 @@
 %global debug_package %{nil}
 %global _build_id_links none
 %global __os_install_post %{nil}
+# The binaries for other architectures are only served to clients.
+%global __requires_exclude_from ^/usr/lib/imirror/
+%global __provides_exclude_from ^/usr/lib/imirror/
 
 Name: imirror
 Version: %{imirror_version}
@@ -43,6 +46,8 @@ fi
 if [ "$1" -eq 1 ] && [ -x /usr/bin/systemctl ]; then
     # As is usual for RPM packages, the distribution's presets decide whether the service is enabled.
     systemctl --no-reload preset imirror.service || :
+    echo "imirror is installed. Start it with: systemctl enable --now imirror"
+    echo "Then run \`imirror site show\` for the commands that set up clients and add nodes."
 fi
 
 %preun
@@ -65,6 +70,7 @@ fi
 %config(noreplace) /etc/imirror/imirror.toml
 /usr/bin/imirror
 /usr/lib/firewalld/services/imirror.xml
+/usr/lib/imirror
 /usr/lib/sysctl.d/10-imirror.conf
 /usr/lib/systemd/system/imirror.service
 /usr/lib/systemd/system/imirror.socket

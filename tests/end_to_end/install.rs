@@ -64,6 +64,10 @@ fn one_command_turns_an_empty_machine_into_a_node() {
     machine.shell(&line);
     trial.fetch();
     let first = trial.status();
+    let pid = || machine.shell("systemctl show -P MainPID imirror");
+    trial.is_member();
+    let (running, output) = (pid(), machine.shell(&line));
+    assert!(output.contains("it was not restarted") && pid() == running, "{output}");
     // Simulate an installed binary of a different version.
     machine.shell("cp /usr/bin/imirror other; echo >> other; mv other /usr/bin/imirror; systemctl restart imirror");
     machine.shell(&line);
@@ -183,17 +187,30 @@ fn publish(trial: &PackageFixture) -> String {
     let dir = tempfile::tempdir().unwrap();
     let (stripped, dist, url) = (dir.path().join("program"), dir.path().join("dist"), trial.origin.url("/dist"));
     run_command(Command::new("strip").arg("-o").arg(&stripped).arg(program()));
+    // A small program whose ELF header names 64-bit ARM stands in for the second architecture.
+    let (other, mut content) = (dir.path().join("other"), std::fs::read("/bin/true").unwrap());
+    content[18] = 0xb7;
+    std::fs::write(&other, content).unwrap();
     let [release] = recipe::<1>("Publish a release");
     let release = release.replace("https://example.org/imirror", &url);
     run_command(
         Command::new("sh")
             .args(["-ec", &format!("{release} \"$@\""), "sh", "--fast", "--program"])
             .arg(&stripped)
+            .arg("--program")
+            .arg(&other)
             .arg("--out")
             .arg(&dist)
             .current_dir(source("")),
     );
     run_command(Command::new("sha256sum").args(["--check", "--strict", "SHA256SUMS"]).current_dir(&dist));
+    // The node's package has the other architecture's binary, and no file in common with the client's package.
+    let listings =
+        "for deb in imirror_*_amd64.deb imirror-client_*_amd64.deb; do dpkg-deb --fsys-tarfile $deb | tar -t; done";
+    let files = run_command(Command::new("sh").args(["-ec", listings]).current_dir(&dist));
+    let files: Vec<&str> = files.lines().filter(|path| !path.ends_with('/')).collect();
+    assert!(files.contains(&"./usr/lib/imirror/imirror-aarch64") && files.contains(&"./usr/sbin/imirror-setup"));
+    assert_eq!(BTreeSet::from_iter(&files).len(), files.len(), "{files:?}");
     trial.origin.put_tree(dir.path());
     url
 }
@@ -221,6 +238,10 @@ fn readme_install_command_turns_a_fresh_system_into_a_node() {
         };
         is_node(&line);
         trial.fetch();
+        let serves_other =
+            "sum=$(curl -fsS http://localhost:3142/-/program/imirror-aarch64 | sha256sum | cut -d ' ' -f 1)
+            curl -fsS http://localhost:3142/-/setup.sh | grep -c \"^$sum aarch64'\"";
+        machine.shell(serves_other);
         // Repeat the test on a system without curl and user management tools.
         let removed = machine.shell("rm -f /usr/bin/curl /usr/sbin/userdel; imirror uninstall");
         assert!(removed.starts_with("imirror was removed. The user `imirror` remains"), "{removed}");

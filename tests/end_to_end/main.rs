@@ -40,6 +40,7 @@ mod server;
 mod setup;
 mod setup_dnf;
 mod setup_parallel;
+mod setup_recipes;
 mod setup_report;
 mod setup_services;
 mod setup_wrappers;

@@ -100,7 +100,7 @@ impl SilentNode {
     pub(super) fn named_to(client: &Machine) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
-        client.sh(&format!("echo {} >/usr/local/lib/imirror/nodes", listener.local_addr().unwrap()));
+        client.sh(&format!("cd /usr/local/lib/imirror; rm -f site; echo {} >nodes", listener.local_addr().unwrap()));
         Self(listener, Cell::new(0))
     }
 

@@ -119,7 +119,7 @@ impl Lab {
         let client = Machine::of(system, &files);
         let real = Node::start(&[&mirror.address], "");
         client.sh(&format!(
-            "curl -fsS http://{}/-/setup | sh -s -- --family {family}; echo {} >/usr/local/lib/imirror/nodes",
+            "curl -fsS http://{}/-/setup | sh -s -- --family {family}; cd /usr/local/lib/imirror; rm -f site; echo {} >nodes",
             real.address(),
             node.address
         ));
@@ -137,7 +137,7 @@ impl Lab {
     }
 }
 
-const NO_NODE: &str = ": >/usr/local/lib/imirror/nodes";
+const NO_NODE: &str = "rm -f /usr/local/lib/imirror/site; : >/usr/local/lib/imirror/nodes";
 
 #[test]
 fn apt_deepens_only_its_pipeline_to_the_node() {

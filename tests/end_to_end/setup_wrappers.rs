@@ -109,7 +109,7 @@ fn dying_node(lab: &Lab, suffix: &'static str) -> SocketAddr {
 }
 
 fn ask_instead(client: &Machine, node: SocketAddr) {
-    client.sh(&format!("echo {node} >/usr/local/lib/imirror/nodes"));
+    client.sh(&format!("rm -f /usr/local/lib/imirror/site; echo {node} >/usr/local/lib/imirror/nodes"));
 }
 
 // --- zypper
@@ -243,7 +243,9 @@ fn zypper_falls_back_when_its_proxy_is_a_dead_node() {
     // The URL resolver plugin returns a URL that it is given unchanged.
     let request = format!("RESOLVEURL\\nurl:{}\\nproxy:_none_\\n\\n", lab.origin.url(""));
     let resolve = "ZYPP_CONF=/tmp/zypp.conf /usr/lib/zypp/plugins/urlresolver/imirror | tr -d '\\0'";
-    let response = client.sh(&format!(": >/usr/local/lib/imirror/nodes; printf '{request}' | {resolve}"));
+    let response = client.sh(&format!(
+        "rm -f /usr/local/lib/imirror/site; : >/usr/local/lib/imirror/nodes; printf '{request}' | {resolve}"
+    ));
     assert_eq!(response, format!("RESOLVEDURL\n\n{}?proxy=_none_", lab.origin.url("")));
 }
 

@@ -332,7 +332,9 @@ fn documented_commands_and_examples_are_valid() {
     }
     assert_eq!(rows.len(), 5, "families");
     // The checksum differs between builds, so the document shows the command with a placeholder.
-    let checked = setup::checked_command("NODE:3142").replace(&setup::sha256(), "SHA256");
+    let checked = setup::checked_command("NODE:3142", None, "KEY");
+    let sha256 = checked.split(['\'', ' ']).find(|word| word.len() == 64).unwrap();
+    let checked = checked.replace(sha256, "SHA256");
     findings.add(read_source("docs/security.md").contains(&checked), || {
         format!("docs/security.md does not have the line {checked}")
     });

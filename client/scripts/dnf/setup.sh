@@ -48,6 +48,7 @@ repos_configured:::mode=json:$HERE/dnf5"
 # file cannot react to `--no-gpgchecks`, a node that goes down, or a software centre that upgrades to another
 # $releasever.
 dnf5_without_actions() {
+  [ -z "$dry_run" ] || [ -z "$may_install" ] || [ -n "$root" ] || record_addition 'package libdnf5-plugin-actions'
   written_before=$(grep -c . "$work/files")
   for name in dnf5 dnf yum; do
     case $name:$(readlink "$root/usr/bin/$name") in
@@ -77,8 +78,10 @@ dnf_check() {
 
 # Installs the `actions` plugin through the wrapper, so that this download already uses the node.
 dnf5_install_actions() {
-  if "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
+  say 'this run may not install packages' >"$work/dnf"
+  if [ -n "$may_install" ] && "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
     tell 'dnf: installed libdnf5-plugin-actions, which dnf5 needs to run the imirror hook'
+    record_addition 'package libdnf5-plugin-actions'
     # shellcheck disable=SC2086
     withdraw dnf $without_actions
   else

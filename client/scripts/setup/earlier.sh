@@ -8,8 +8,11 @@ COPY=.imirror.orig
 # Earlier versions left a file with this name in each directory that they created.
 MADE=.made-by-imirror
 
+# Stages the reversal of everything that an earlier version did for one family.
+# Sets $places and $file.
 earlier() { # FAMILY
   earlier_places "$1"
+  has_earlier_place || return 0
   earlier_files >"$work/earlier"
   : >"$work/rules"
   [ ! -s "$work/earlier" ] || case $1 in
@@ -37,7 +40,15 @@ earlier_places() { # FAMILY
   esac
 }
 
-# Prints the files under $places that an earlier setup edited, created or backed up.
+# Succeeds if one of the paths exists.
+# Reads $places.
+has_earlier_place() {
+  for earlier_place in $places; do [ ! -e "$root$earlier_place" ] || return 0; done
+  return 1
+}
+
+# Prints the files that an earlier setup edited, created or backed up.
+# Reads $places. Sets $place.
 earlier_files() {
   for place in $places; do
     find "$root$place" \( -type f -o -type l \) -exec grep -lse "^$BEGIN" -e "^$OFF" -e "$OURS" -e "$OURS_ONCE" -e 'plugin:imirror?' \
@@ -49,12 +60,14 @@ earlier_files() {
   done
 }
 
+# Stages the reversal of one file.
+# Sets $file.
 earlier_file() { # FILE
   case $1 in
     */"$MADE")
       change "$1"
       file=${1#"$root"}
-      say "${file%/*}" >>"$work/folders"
+      say "${file%/*}" >>"$work/directories"
       return
       ;;
   esac
@@ -71,7 +84,7 @@ earlier_file() { # FILE
     else
       change "$1"
     fi
-  elif ! has_whole_marks "$1"; then
+  elif ! has_paired_markers "$1"; then
     lose "$1: the imirror markers in this file are damaged; repair it manually, using the original in $1$COPY"
   else
     { cp -p "$1" "$work/edited" && unmark "$1" >"$work/edited"; } || no_room
@@ -81,19 +94,20 @@ earlier_file() { # FILE
   fi
 }
 
+# Prints FILE without the edits of an earlier setup. $work/rules has additional sed commands.
 unmark() { # FILE
   sed -e "/^$BEGIN/,/^$END/d" -e "s/^$OFF//" -f "$work/rules" "$1"
 }
 
 # Succeeds if every begin marker is followed by an end marker.
-has_whole_marks() { # FILE
-  expected=1
+has_paired_markers() { # FILE
+  next_mark=1
   sed -n -e "s/^$BEGIN.*/1/p" -e "s/^$END.*/2/p" "$1" >"$work/marks"
   while read -r mark; do
-    [ "$mark" = "$expected" ] || return
-    expected=$((3 - expected))
+    [ "$mark" = "$next_mark" ] || return
+    next_mark=$((3 - next_mark))
   done <"$work/marks"
-  [ "$expected" = 1 ]
+  [ "$next_mark" = 1 ]
 }
 
 # Sets $file to the target of a symbolic link, so that an edit does not replace the link. Fails if the target is outside
@@ -104,12 +118,6 @@ follow_link() { # FILE
   file=$(readlink -f "$1")
   real=$(cd -P "$root/" && pwd)
   case $file in "${real%/}"/*) ;; *) return 1 ;; esac
-}
-
-# Reports a change that cannot be reverted, and marks the undo as incomplete.
-lose() { # "FILE: REASON"
-  is_whole=''
-  leave "$1" 'Not reverted'
 }
 
 # --- Reverting edits whose markers were lost when the package manager rewrote the file
@@ -126,6 +134,7 @@ earlier_apt_rules() {
   done <"$work/earlier" 2>/dev/null
 }
 
+# Prints the sed rule that replaces a mirror list with the original URL.
 earlier_list() { # FILE
   rule "mirror+file:${1#"$root"}/*" "$(sed -n 's/[[:space:]]priority:9$//p' "$1" | sed q)"
 }
@@ -170,15 +179,14 @@ earlier_service() { # BACKUP
 
 AWAY=/etc/NetworkManager/dispatcher.d/50-imirror
 
+# Stages the removal of the parts that belong to no family.
+# Sets $family and $places.
 end_earlier() {
-  for folder in /usr /usr/lib /usr/sbin /usr/local /usr/local/sbin /usr/local/bin /etc/NetworkManager /etc/NetworkManager/dispatcher.d; do
-    [ ! -e "$root$folder/$MADE" ] || earlier_file "$root$folder/$MADE"
+  for directory in /usr /usr/lib /usr/sbin /usr/local /usr/local/sbin /usr/local/bin /etc/NetworkManager /etc/NetworkManager/dispatcher.d; do
+    [ ! -e "$root$directory/$MADE" ] || earlier_file "$root$directory/$MADE"
   done
-  if [ -e "$root$AWAY" ]; then
-    change "$root$AWAY"
-    [ -n "$root$dry_run" ] || forget_routes
-  fi
-  if [ -n "$undo" ] && ! [ -s "$work/known" ] && is_ours "$SELF"; then
+  [ ! -e "$root$AWAY" ] || change "$root$AWAY"
+  if [ -n "$undo" ] && [ -z "$package" ] && ! [ -s "$work/known" ] && is_ours "$SELF"; then
     for family in $FAMILIES; do
       case " ${families:-$FAMILIES} " in
         *" $family "*) ;;
@@ -192,8 +200,9 @@ end_earlier() {
   fi
 }
 
+# Removes the routing rules that the NetworkManager hook has added.
 forget_routes() {
   systemctl stop imirror-away
-  for family in -4 -6; do while ip $family rule del pref 3142; do :; done; done
+  for version in -4 -6; do while ip $version rule del pref 3142; do :; done; done
   rm -f /run/imirror-away-*
 } >/dev/null 2>&1

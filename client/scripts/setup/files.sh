@@ -1,137 +1,171 @@
 
-# === File changes. All changes are staged in the private directory $work before any is applied. For change number N,
-# the file N.path holds the target path and N.new holds the new content. If N.new is missing, the target is deleted.
+# === File changes. All changes are staged in $work before any is applied. Change number N consists of these files:
+#   N.path     the target path
+#   N.new      the new content, or a symbolic link. The target is deleted if neither N.new nor N.source exists.
+#   N.source   the path of the new content, if it is too large to be copied into $work
+#   N.pending  is not empty until `commit` has dealt with the change
+#   N.saved    exists once the target's previous state has been saved next to it, under the name in $old
 
 OURS='Written by imirror'
 OURS_ONCE='Written by `imirror client-config'
 
-make_work_folder() {
+# Sets $work and $changes, the number of staged changes.
+make_work_directory() {
+  changes=0
   for work in "${TMPDIR:-/tmp}" /var/tmp /run; do
     work=$work/imirror-setup.$$
     (umask 077 && mkdir "$work") 2>/dev/null || continue
-    changes=0 changed=0 moved=''
-    trap clean_up EXIT
-    trap 'exit 1' HUP INT PIPE TERM
-    for list in said notes files known folders others bound; do : >"$work/$list"; done
+    for list in messages notes warnings added changed cached files known directories others failed bound self_managed; do
+      true >"$work/$list" || no_room
+    done
     return
   done
-  fail "cannot create a temporary directory; set TMPDIR to a writable directory"
+  work=''
+  fail 'cannot create a temporary directory; set TMPDIR to a writable directory'
 }
 
+# Fails because $work is full.
 no_room() {
   fail "nothing was changed: cannot write to $work; set TMPDIR to a directory with free space"
 }
 
-clean_up() {
-  ignore_signals
-  [ -z "$moved" ] || put_back
-  rm -rf "$work"
-  # Unlock explicitly, because child processes inherit the lock and may outlive this script.
-  [ -z "$is_locked" ] || flock -u 9
-}
-
-# Protects short steps that would leave stray files behind if they were interrupted.
-ignore_signals() {
-  trap '' HUP INT PIPE TERM
-}
-
-# Makes a concurrent run wait, because it must read the list of files that this run writes.
-lock() {
-  command -v flock >/dev/null || return 0
-  exec 9<"$root/etc"
-  ! flock 9 || is_locked=yes
-}
-
-# Stages the output of COMMAND as a file of $family. Sets $taken instead if PATH exists and does not belong to imirror.
+# Stages the output of COMMAND as a file of the current family. A program that the package owns is linked instead.
+# Reads $family and $package. Sets $taken instead if PATH exists and does not belong to imirror.
 write() { # PATH MODE COMMAND…
   written=$1 mode=$2
   shift 2
-  if [ -e "$root$written" ] && ! is_ours "$written"; then
-    taken=$written
-    return
+  { remove "$work/written" && "$@" >"$work/written"; } || no_room
+  [ "$mode" = 644 ] || chmod "$mode" "$work/written" || no_room
+  if [ -n "$package" ] && [ "$(sha256 "$work/written")" = "$(sha256 "$root$package/scripts/${2:-}")" ]; then
+    write_link "$written" "$package/scripts/$2"
+  else
+    stage_written "$written"
   fi
-  { "$@" >"$work/written" && chmod "$mode" "$work/written"; } || no_room
-  record_folder "${written%/*}"
-  grep -qxF -e "$family $written" "$work/files" || say "$family $written" >>"$work/files"
-  change "$root$written" "$work/written"
 }
 
+# Stages a symbolic link as a file of the current family. TARGET must contain `imirror`, which marks the link as ours.
+# Reads $family. Sets $taken like `write`.
+write_link() { # PATH TARGET
+  { remove "$work/written" && ln -s "$2" "$work/written"; } || no_room
+  stage_written "$1"
+}
+
+# Stages $work/written as PATH.
+# Reads $family. Sets $taken like `write`.
+stage_written() { # PATH
+  if exists "$root$1" && ! is_ours "$1"; then
+    taken=$1
+  elif ! failed_last_time "$1"; then
+    list_file "$1"
+    change "$root$1" "$work/written"
+  fi
+}
+
+# Succeeds if PATH exists, even as a dangling symbolic link.
+exists() { # PATH
+  [ -e "$1" ] || [ -h "$1" ]
+}
+
+# Deletes files like `rm -f`, but starts no process for those that do not exist.
+remove() { # PATH…
+  for removed_path; do ! exists "$removed_path" || rm -f "$removed_path" || return; done
+}
+
+# Succeeds if the setup has created PATH, which does not include $root.
 is_ours() { # PATH
-  case $1 in "$HERE"/*) return ;; esac
+  case $1 in "$HERE"/* | /etc/ostree/imirror/*) return 0 ;; esac
+  [ ! -h "$root$1" ] || case $(readlink "$root$1") in *imirror*) return 0 ;; esac
   [ -f "$root$1" ] && grep -q -e "$OURS" -e "$OURS_ONCE" "$root$1"
-}
-
-# Records the directories that have to be created, so that they can be removed again once they are empty.
-record_folder() { # PATH
-  [ -n "$1" ] && [ ! -d "$root$1" ] || return 0
-  record_folder "${1%/*}"
-  say "$1" >>"$work/folders"
 }
 
 # Stages the replacement of PATH by FILE, which is moved, or the deletion of PATH if FILE is omitted. The last change to
 # a path wins.
+# Sets $changes, and $number to the number of this change.
 change() { # PATH [FILE]
-  number=0 found=''
-  while next_change; do [ "$path" != "$1" ] || found=$number; done
-  if [ -z "$found" ]; then
-    changes=$((changes + 1)) found=$changes
-    printf '%s\n' "$1" >"$work/$found.path" || no_room
+  number=0 same_path=''
+  while next_change; do [ "$path" != "$1" ] || same_path=$number; done
+  if [ -z "$same_path" ]; then
+    changes=$((changes + 1)) same_path=$changes
+    printf '%s\n' "$1" >"$work/$changes.path" || no_room
   fi
-  rm -f "$work/$found.new"
-  [ $# = 1 ] || mv "$2" "$work/$found.new" || no_room
+  number=$same_path
+  remove "$work/$number.new" "$work/$number.source"
+  say yes >"$work/$number.pending" || no_room
+  [ $# = 1 ] || mv "$2" "$work/$number.new" || no_room
 }
 
-# Advances to the next staged change. Sets $number, $path, and the temporary names $new and $old in the same directory.
+# Advances to the next staged change.
+# Reads $changes. Sets $number, $path, $content to the file with the new content, and the temporary names $new and $old
+# in the target's directory.
 next_change() {
   [ "$number" -lt "$changes" ] || return 1
   number=$((number + 1))
   IFS= read -r path <"$work/$number.path"
+  content=$work/$number.new
+  [ ! -e "$work/$number.source" ] || IFS= read -r content <"$work/$number.source"
   new=${path%/*}/.${path##*/}.imirror.new
   old=${path%/*}/.${path##*/}.imirror.old
 }
 
-# Succeeds if the current change would alter the target.
-is_needed() {
-  if [ -e "$work/$number.new" ]; then
-    [ ! -f "$path" ] || [ "$(content "$path")" != "$(content "$work/$number.new")" ]
+# Succeeds if two paths differ in existence, type, executable flag or content.
+differ() { # PATH PATH
+  if exists "$1" && exists "$2"; then [ "$(fingerprint "$1")" != "$(fingerprint "$2")" ]; else exists "$1" || exists "$2"; fi
+}
+
+# Prints a text that identifies a file's state. Minimal systems have neither cmp nor diff.
+fingerprint() { # PATH
+  if [ -h "$1" ]; then
+    say "link to $(readlink "$1")"
   else
-    [ -e "$path" ]
+    [ ! -x "$1" ] || say program
+    if command -v sha256sum >/dev/null; then sha256sum; else cat; fi <"$1"
+    say .
   fi
-}
+} 2>/dev/null
 
-# Prints a file's executable flag and content for comparison. Minimal systems have neither cmp nor diff.
-content() { # FILE
-  [ ! -x "$1" ] || echo program
-  cat "$1"
-  echo .
-}
-
-# Applies the staged changes. Every step that can fail for lack of disk space or permissions runs before the first file
-# is replaced.
+# Applies the pending changes. Every step that can fail for lack of disk space or permissions runs before the first file
+# is replaced. Until `accept`, an exit rolls back all commits.
+# Sets $is_committed, and the variables of `next_change`.
 commit() {
-  moved=0
-  for step in stage move; do
+  is_committed=yes
+  for step in copy_into_place replace_target; do
     number=0
     while next_change; do
-      [ $step = move ] || ! is_needed || : >"$work/$number.needed"
-      [ ! -e "$work/$number.needed" ] || "$step" 2>"$work/error" || blame
+      [ -s "$work/$number.pending" ] || continue
+      if [ $step = copy_into_place ] && ! differ "$path" "$content"; then
+        true >"$work/$number.pending"
+      else
+        "$step" 2>"$work/error" || fail_to_change
+      fi
     done
   done
 }
 
-stage() {
-  changed=$((changed + 1))
-  mkdir -p "${path%/*}" && rm -f "$new" "$old" &&
-    if [ -e "$path" ]; then ln "$path" "$old" 2>/dev/null || cp -p "$path" "$old"; fi &&
-    if [ -e "$work/$number.new" ]; then cp -p "$work/$number.new" "$new"; fi
+# Saves the target, and copies the new content next to it.
+# Reads the variables of `next_change`.
+copy_into_place() {
+  { [ -d "${path%/*}" ] || mkdir -p "${path%/*}"; } && remove "$new" || return
+  if [ ! -e "$work/$number.saved" ]; then
+    remove "$old" || return
+    ! exists "$path" || ln "$path" "$old" 2>/dev/null || cp -pP "$path" "$old" || return
+    true >"$work/$number.saved" || return
+  fi
+  if [ -e "$work/$number.source" ]; then
+    ln "$content" "$new" 2>/dev/null || cp -p "$content" "$new"
+  elif exists "$content"; then
+    cp -pP "$content" "$new"
+  fi
 }
 
-move() {
-  moved=$number
-  if [ -e "$new" ]; then mv -f "$new" "$path"; else rm -f "$path"; fi
+# Replaces or deletes the target atomically.
+# Reads the variables of `next_change`.
+replace_target() {
+  if exists "$new"; then mv -f "$new" "$path"; else rm -f "$path"; fi && true >"$work/$number.pending"
 }
 
-blame() {
+# Fails with the error of the current change.
+# Reads $path.
+fail_to_change() {
   IFS= read -r why <"$work/error" || why='permission denied'
   case $why in
     *Read-only*) ! command -v transactional-update >/dev/null || why="$why; run this in \`transactional-update shell\`" ;;
@@ -141,131 +175,113 @@ blame() {
 }
 
 # Makes the changes permanent. No rollback is possible after this point.
+# Reads $accept_hooks. Clears $is_committed. Sets $is_changed.
 accept() {
   ignore_signals
-  moved='' number=0 units=''
+  is_committed='' number=0 has_units=''
   while next_change; do
-    rm -f "$old"
-    [ -e "$path" ] || forget_compiled "$path"
-    case $path in /etc/systemd/*) units=yes ;; esac
+    [ -e "$work/$number.saved" ] || continue
+    ! differ "$old" "$path" || record_difference "$old" "$path"
+    remove "$old"
+    [ -e "$path" ] || remove_bytecode "$path"
+    case $path in /etc/systemd/*) has_units=yes ;; "$AWAY") forget_routes ;; esac
   done
-  [ -z "$units" ] || reload_units
-  leave_folders
+  [ -z "$has_units" ] || reload_units
+  for hook in $accept_hooks; do "$hook"; done
+  [ -z "$download" ] || remove "$download"
+  remove_empty_directories
 } 2>/dev/null
 
+# Registers a function that `accept` calls.
+# Appends to $accept_hooks.
+on_accept() { # FUNCTION
+  is_listed "$1" "$accept_hooks" || accept_hooks="$accept_hooks $1"
+}
+
+# Records the current change for the summary, which names each new unit.
+# Reads $path. Sets $is_changed.
+record_difference() { # BEFORE AFTER
+  record_change "$path"
+  ! exists "$1" && exists "$2" || return 0
+  unit_name=${path#"$root$UNITS/"}
+  case $unit_name in
+    /* | *.wants/*) ;;
+    *.d/*) record_addition "drop-in for ${unit_name%.d/*}" ;;
+    *) record_addition "systemd unit $unit_name" ;;
+  esac
+}
+
 # Removes the bytecode cache of a deleted Python file, which would otherwise be left behind.
-forget_compiled() { # PATH
+remove_bytecode() { # PATH
   case $1 in *.py) ;; *) return 0 ;; esac
   module=${1##*/}
   each "${1%/*}/__pycache__" "${module%.py}.*.pyc" rm -f
   rmdir "${1%/*}/__pycache__"
 } 2>/dev/null
 
+# Registers a function that a rollback calls before it restores the files.
+# Appends to $rollback_first.
+before_rollback() { # FUNCTION
+  is_listed "$1" "$rollback_first" || rollback_first="$1 $rollback_first"
+}
+
+# Registers a function that a rollback calls after it has restored the files.
+# Appends to $rollback_last.
+on_rollback() { # FUNCTION
+  is_listed "$1" "$rollback_last" || rollback_last="$1 $rollback_last"
+}
+
 # Rolls back after an error or a signal. Changes are reverted in reverse order, so that no setting refers to a missing
 # program.
-put_back() {
-  left=$changes
-  while [ "$left" -gt 0 ]; do
-    left=$((left - 1)) number=$left
+# Reads $changes, $rollback_first and $rollback_last. Clears $is_changed.
+roll_back() {
+  for hook in $rollback_first; do "$hook"; done
+  remaining=$changes has_units=''
+  while [ "$remaining" -gt 0 ]; do
+    remaining=$((remaining - 1)) number=$remaining
     next_change
-    rm -f "$new"
-    if [ -e "$old" ]; then
-      mv -f "$old" "$path"
-      rm -f "$old"
-    elif [ -e "$work/$number.needed" ] && [ "$moved" -ge "$number" ]; then
-      rm -f "$path"
-      forget_compiled "$path"
+    if [ -e "$work/$number.saved" ]; then
+      if exists "$old"; then mv -f "$old" "$path"; else rm -f "$path" && remove_bytecode "$path"; fi
+      case $path in /etc/systemd/*) has_units=yes ;; esac
     fi
+    remove "$new" "$old"
   done
-  leave_folders
+  [ -z "$has_units" ] || reload_units
+  for hook in $rollback_last; do "$hook"; done
+  [ -z "$download" ] || remove "$download"
+  remove_empty_directories
+  is_changed=''
+  for list in changed added cached; do true >"$work/$list"; done
 } 2>/dev/null
 
 # Removes the directories that the setup created, if they are empty.
-leave_folders() {
-  sort -r "$work/folders" | while IFS= read -r folder; do rmdir "$root$folder"; done
+remove_empty_directories() {
+  sort -r "$work/directories" | while IFS= read -r directory; do rmdir "$root$directory"; done
 } 2>/dev/null
 
+# Records the staged changes instead of applying them. --dry-run prints them as a diff, except for links and for the
+# two long programs.
+# Sets $is_changed.
 show_changes() {
   number=0
   while next_change; do
-    is_needed || continue
-    changed=$((changed + 1))
-    [ "$path" != "$root$SELF" ] || continue
+    differ "$path" "$content" || continue
+    # The list also records failed tests, which --check does not repeat.
+    [ "$action" != check ] || [ "$path" != "$root$HERE/files" ] || continue
+    record_difference "$path" "$content"
+    case $action:$path in check:* | *:"$root$SELF" | *:"$root$BINARY") continue ;; esac
+    if [ -h "$content" ]; then
+      say "+++ $path: link to $(readlink "$content")"
+      continue
+    fi
     [ -f "$path" ] && before=$path || before=/dev/null
-    [ -e "$work/$number.new" ] && new=$work/$number.new || new=/dev/null
+    [ -e "$content" ] || content=/dev/null
     if command -v diff >/dev/null; then
-      diff -u "$before" "$new" | sed -e "1s,.*,--- $before," -e "2s,.*,+++ $path,"
+      diff -u "$before" "$content" | sed -e "1s,.*,--- $before," -e "2s,.*,+++ $path,"
     else
       printf -- '--- %s\n+++ %s\n' "$before" "$path"
       sed 's/^/-/' "$before"
-      sed 's/^/+/' "$new"
+      sed 's/^/+/' "$content"
     fi
   done
-}
-
-# --- The list of installed files, with one `FAMILY PATH` per line. Created directories end with a slash and belong to
-# no family.
-
-read_files() {
-  cat "$root$HERE/files" >"$work/known" 2>/dev/null
-  sed -n 's,^- \(.*\)/$,\1,p' "$work/known" >>"$work/folders"
-}
-
-# Updates the list of installed files. Deletes the files of a previous run that are no longer needed, but keeps those of
-# families that this run did not configure.
-keep_files() {
-  while read -r family path; do
-    case " - $chosen$left_out " in
-      *" $family "*) case $path in */) ;; *) grep -qxF -e "$family $path" "$work/files" || change "$root$path" ;; esac ;;
-      *) say "$family $path" >>"$work/others" ;;
-    esac
-  done <"$work/known"
-  { sed 's,.*,- &/,' "$work/folders" | sort -u && cat "$work/others" && sed '/\/$/d' "$work/files"; } >"$work/list"
-  change "$root$HERE/files" "$work/list"
-}
-
-# Removes files in reverse order, so that no setting refers to a missing program. Shared files are removed with the last
-# family.
-remove_files() {
-  [ -z "$families" ] || while read -r family path; do
-    case " - $families " in *" $family "*) ;; *) say "$family $path" >>"$work/others" ;; esac
-  done <"$work/known"
-  sed '1!G;h;$!d' "$work/known" >"$work/reversed"
-  while read -r family path; do
-    case $path in */) continue ;; esac
-    if [ -s "$work/others" ]; then
-      case " $families " in *" $family "*) ;; *) continue ;; esac
-    fi
-    # Keep a file that another family still needs.
-    if is_ours "$path" && ! grep -q " $path\$" "$work/others"; then
-      # bash caches the locations of commands, so an open shell may still try the deleted wrapper.
-      case $path in "$SELF") ;; *bin/*) tell "If an open shell reports that $path does not exist, run: hash -r" ;; esac
-      change "$root$path"
-    fi
-  done <"$work/reversed"
-  if [ -s "$work/others" ]; then
-    { sed -n '/^- /p' "$work/known" && cat "$work/others"; } >"$work/list"
-    change "$root$HERE/files" "$work/list"
-  else
-    change "$root$HERE/files"
-  fi
-}
-
-# Immediately deletes the given files of FAMILY, or all of its files. A rollback does not restore them.
-withdraw() { # FAMILY [PATH…]
-  withdrawn=$1
-  shift
-  if [ $# = 0 ]; then grep "^$withdrawn " "$work/files"; else printf '%s\n' "$@" | sed "s/^/$withdrawn /"; fi >"$work/going"
-  grep -xF -f "$work/going" "$work/files" | sed '1!G;h;$!d' >"$work/reversed"
-  for list in "$work/files" "$root$HERE/files"; do
-    grep -vxF -f "$work/going" "$list" >"$work/list"
-    cp "$work/list" "$list"
-  done
-  while read -r _ path; do
-    # Keep a file that another family still needs.
-    if ! grep -q " $path\$" "$work/files"; then
-      rm -f "$root$path" "$root${path%/*}/.${path##*/}.imirror.old"
-      forget_compiled "$root$path"
-    fi
-  done <"$work/reversed"
 }

@@ -1,41 +1,68 @@
 #!/bin/sh
-# Configures this machine's package managers to try an IntelligentMirror node first, and to fall back to upstream if no node
-# responds. The script needs root. It adds hooks for the package managers, and may install the package libdnf5-plugin-actions.
-# For container tools, pip, Flatpak and OSTree, it edits their settings and starts imirror-nearest.service, which needs Python.
-# Nothing runs until the last line has been read, so a truncated download changes nothing.
+# Configures this machine's package managers to try an IntelligentMirror node first, and to fall back to upstream if no
+# node responds. The script needs root. It adds hooks for the package managers and the imirror binary, and may install
+# the package libdnf5-plugin-actions. For container tools, Flatpak and OSTree, it edits their settings and adds a local
+# proxy service. Nothing runs until the last line has been read, so a truncated download changes nothing.
+#
+# A POSIX shell has no local variables, so the comment of each function lists the variables that it shares with others.
+# These are not listed, because they never change once the options have been read:
+#   $root      the directory of the system to set up, which is empty for the running system
+#   $work      a private temporary directory
+#   $action    setup, check or status
+#   $undo      set for --undo
+#   $dry_run   set if nothing may be changed: for --dry-run, --check and --status
+#   $families  the families named with --family. A family is one package manager or tool.
 
-usage() {
-  cat <<END
-Configures this machine's package managers to try an IntelligentMirror node first and to fall back to upstream.
+# Exit codes. docs/clients.md explains them.
+EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=5
 
-  --node HOST:PORT  use this node; repeat the option to list several nodes in order of preference
-  --undo            delete this script's files and revert its edits; installed packages stay
-  --dry-run         only show what would change
-  --root DIRECTORY  set up the system under this directory, such as a mounted image
-  --family NAME     set up only this package manager, one of$FAMILIES
-  --base ID=URL     dnf, zypper: use this base URL for a repository that has only a mirror list
-  --help            show this help
-END
-}
+# The supported families. Each later section of the script appends its own names and defines these functions:
+#   FAMILY_place   sets $place to a path that exists if the family is installed
+#   FAMILY_files   stages the family's files
+#   FAMILY_check   tests the installed files; calls `ready` or `leave` for each repository, or fails and sets $why
+#   FAMILY_status  optional: replaces FAMILY_check for --status, and must change nothing
+#   FAMILY_keys    optional: reverts the family's edits to files that imirror does not own, or fails and sets $why
+FAMILIES=''
 
+# Sets the initial value of every shared variable, because the environment may contain any of these names.
 main() {
   LC_ALL=C
   export LC_ALL
+  unset CDPATH
   # Disable globbing, because URLs contain characters such as `?` and `*`.
   set -f
   umask 022
   newline='
 '
-  root='' nodes='' bases='' families='' undo='' dry_run='' of_site='' works='' edited='' is_locked=''
-  arguments "$@"
-  [ -n "$dry_run" ] || [ -w "$root/etc" ] || fail "nothing was changed: $root/etc is not writable; run this as root"
+  work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
+  json='' download='' rollback_first='' rollback_last='' accept_hooks='' chosen='' left_out=''
+  use_package "$@"
+  trap clean_up EXIT
+  trap interrupted HUP INT PIPE TERM
+  read_options "$@"
+  check_preconditions
+  [ -n "$dry_run" ] || lock
+  make_work_directory
+  read_file_list
+  if [ -n "$undo" ]; then
+    remove_setup
+  elif [ "$action" = status ]; then
+    show_status
+  else
+    set_up
+  fi
+}
+
+# Fails early if the requested action cannot work on this machine.
+check_preconditions() {
+  if [ ! -w "$root/etc" ]; then
+    [ -n "$dry_run" ] || fail "nothing was changed: $root/etc is not writable; run this as root"
+    [ "$action" != status ] || [ "$(id -u)" = 0 ] || fail '--status tests the package managers; run this as root'
+  fi
   # Files written under an unmounted mount point would be hidden after the transaction.
   if [ -n "${TRANSACTIONAL_UPDATE:-}" ] && is_not_mounted /usr/local; then
     fail "nothing was changed: /usr/local is not mounted in this transaction; run \`mount /usr/local\` first"
   fi
-  [ -n "$dry_run" ] || lock
-  make_work_folder
-  if [ -n "$undo" ]; then take_back; else set_up; fi
 }
 
 # Succeeds if PATH is listed in fstab but is not mounted.
@@ -43,41 +70,92 @@ is_not_mounted() { # PATH
   grep -q "^[^#].*[[:space:]]$1[[:space:]]" "$root/etc/fstab" 2>/dev/null && ! grep -q " $root$1 " /proc/self/mounts
 }
 
-# The supported package managers. Each later section of the script appends its own names.
-FAMILIES=''
+# Handles a signal. The exit trap then restores all files.
+interrupted() {
+  ignore_signals
+  fail 'nothing was changed: the setup was interrupted'
+}
 
+# Protects short steps that would leave stray files behind if they were interrupted.
+ignore_signals() {
+  trap '' HUP INT PIPE TERM
+}
+
+# Runs on every exit. Rolls back changes that were not accepted, prints the --json result, and removes temporary files.
+# Reads $is_committed, $is_locked, $json and $download.
+clean_up() {
+  exit_code=$?
+  ignore_signals
+  [ -z "$is_committed" ] || roll_back
+  [ -z "$json" ] || print_json "$exit_code" >&8
+  [ -z "$download" ] || remove "$download"
+  [ -z "$work" ] || rm -rf "$work"
+  # Unlock explicitly, because child processes inherit the lock and may outlive this script.
+  [ -z "$is_locked" ] || flock -u 9
+  exit "$exit_code"
+}
+
+# Makes a concurrent run wait, because it must read the list of files that this run writes.
+# Sets $is_locked.
+lock() {
+  command -v flock >/dev/null || return 0
+  exec 9<"$root/etc"
+  ! flock 9 || is_locked=yes
+}
+
+# --- Setting up
+
+# Stages all changes, applies them, and tests each family.
+# Reads $nodes, $alive and $is_changed. Sets $family and $is_any_working.
 set_up() {
   choose_nodes
-  read_files
+  provide_binary
+  pin_site
   # The list of installed files is written first and removed last, so that an interrupted setup can be undone.
-  : >"$work/list"
-  change "$root$HERE/files" "$work/list"
-  keep_script
+  stage_file_list
+  stage_shared_files
+  for name in ${families:-$FAMILIES}; do prepare "$name"; done
+  [ -n "$chosen" ] || nothing_set_up
+  end_earlier
+  remove_obsolete_files
+  stage_file_list
+  if [ -n "$dry_run" ]; then
+    show_changes
+    [ "$action" = check ] ||
+      for family in $chosen; do tell "$family: would try $(names "$nodes") first (not tested because of --dry-run)"; done
+  else
+    [ -e "$root$STATE" ] || on_rollback remove_state
+    commit
+    ! command -v tools_apply >/dev/null || tools_apply
+    is_any_working=''
+    for name in $chosen; do test_family "$name"; done
+    [ -n "$is_any_working" ] || nothing_set_up
+    learn_nodes
+    accept
+  fi
+  describe_binary
+  finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
+  [ "$action" = check ] || cat "$work/notes"
+  [ "$action" != check ] || [ -n "$alive" ] || fail "no node responds at $(names "$nodes")" $EXIT_NO_NODE
+  [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
+}
+
+# Stages the files that belong to no single family.
+# Reads $nodes. Sets $family, and $bases if --base was not given.
+stage_shared_files() {
   family=-
+  stage_script_copy
+  stage_binary
+  [ ! -s "$work/site" ] || write "$HERE/site" 644 cat "$work/site"
   # shellcheck disable=SC2086
   write "$HERE/nodes" 644 printf '%s\n' $nodes
   [ -n "$bases" ] || bases=$(cat "$root$HERE/bases" 2>/dev/null)
   # shellcheck disable=SC2086
   [ -z "$bases" ] || write "$HERE/bases" 644 printf '%s\n' $bases
-  chosen='' left_out=''
-  for name in ${families:-$FAMILIES}; do prepare "$name"; done
-  [ -n "$chosen" ] || nothing_set_up
-  end_earlier
-  keep_files
-  if [ -n "$dry_run" ]; then
-    show_changes
-    for family in $chosen; do tell "$family: would try $(names "$nodes") first (not tested because of --dry-run)"; done
-  else
-    commit
-    for name in $chosen; do try "$name"; done
-    [ -n "$works" ] || nothing_set_up
-    accept
-  fi
-  finish 'This machine is already set up with these settings.' "Setup complete. To undo it, run $SELF --undo"
-  cat "$work/notes"
 }
 
-# Stages all files that one package manager needs.
+# Stages all files that one family needs.
+# Sets $family, $taken and $is_kept. Appends the family to $chosen if it has files, or to $left_out if it must have none.
 prepare() { # FAMILY
   family=$1
   "${family}_place"
@@ -85,14 +163,18 @@ prepare() { # FAMILY
     [ -z "$families" ] || fail "$family is not installed: $root$place does not exist"
     return 0
   fi
-  staged=$changes taken=''
+  if failed_last_time -; then
+    leave "$family: its test failed during the last setup. Run $SELF to repeat the test and see the reason"
+    return 0
+  fi
+  changes_before=$changes taken='' is_kept=''
   cp "$work/files" "$work/before"
   earlier "$family"
   "${family}_files"
-  if [ -n "$taken" ]; then
-    changes=$staged
+  if [ -n "$taken$is_kept" ]; then
+    changes=$changes_before
     mv "$work/before" "$work/files"
-    leave "$family: cannot write $taken because somebody else's file already exists there"
+    [ -z "$taken" ] || leave "$family: cannot write $taken because somebody else's file already exists there"
   elif grep -q "^$family " "$work/files"; then
     chosen="$chosen $family"
   else
@@ -100,14 +182,21 @@ prepare() { # FAMILY
   fi
 }
 
-# Tests one package manager after its files have been installed, and removes those files again if the test fails.
-try() { # FAMILY
+# Leaves the installed files of the current family exactly as they are. For use in FAMILY_files.
+# Sets $is_kept.
+keep_family() {
+  is_kept=yes
+}
+
+# Tests one family after its files have been installed, and removes those files again if the test fails.
+# Reads $alive and $nodes. Sets $family, $node, $ready, $why and $is_any_working.
+test_family() { # FAMILY
   family=$1 node=$alive ready='' why=''
   if [ -n "$root" ]; then
     tell "$family: will try $(names "$nodes") first (not tested under $root)"
   elif ! "${family}_check"; then
-    withdraw "$family"
     leave "$family: ${why:-the imirror hook does not work on this machine}"
+    give_up -
     return 0
   elif [ -n "$ready" ]; then
     tell "$family: cached by $(names "$nodes") from now on: $ready"
@@ -115,21 +204,26 @@ try() { # FAMILY
     tell "$family: will try $(names "$nodes") first, but no repository was served from the cache during the test"
   fi
   [ -n "$root" ] || check_services
-  works=yes
+  is_any_working=yes
 }
 
+# Fails with the reason for each family. A setup in which no family works is rolled back.
 nothing_set_up() {
-  cat "$work/said" >&2
+  describe_binary
+  cat "$work/messages" >&2
   fail "nothing was changed: cannot set up${families:- any package manager on this machine}"
 }
 
-take_back() {
-  read_files
-  is_whole=yes
+# --- Undoing
+
+# Removes the families named with --family, or all of them. A family whose edits cannot be reverted keeps its files,
+# because its settings still refer to them.
+# Reads $known_families and $is_changed. Sets $family, $removed and $is_reverted.
+remove_setup() {
+  is_reverted=yes removed=''
   for family in ${families:-$FAMILIES}; do
     earlier "$family"
-    # Remove the keys that the setup added to files that imirror does not own.
-    ! command -v "${family}_keys" >/dev/null || "${family}_keys" || lose "$edited: $why"
+    if revert_keys; then removed="$removed $family"; else lose "${edited:-$family}: $why"; fi
   done
   remove_files
   end_earlier
@@ -137,169 +231,62 @@ take_back() {
     show_changes
   else
     commit
+    [ -e "$root$HERE/files" ] || on_accept remove_state
     accept
   fi
-  finish "imirror is not set up on this machine." 'Setup removed.'
-  [ -n "$is_whole" ] || exit 4
-}
-
-# Prints the collected messages and then a summary, which depends on whether anything changed.
-finish() { # UNCHANGED CHANGED
-  cat "$work/said"
-  if [ "$changed" = 0 ]; then
-    say "$1"
-  elif [ -n "$dry_run" ]; then
-    say 'Dry run: nothing was changed.'
-  else
-    say "$2"
+  if [ -z "$is_reverted" ]; then
+    cat "$work/messages"
+    fail "the setup was not removed completely. Fix the problems above and run --undo again." $EXIT_NOT_REVERTED
   fi
+  finish 'imirror is not set up on this machine.' 'Setup removed.'
+  [ "$action" != check ] || [ -z "$is_changed" ] || exit $EXIT_WOULD_CHANGE
 }
 
-# --- Arguments
-
-arguments() {
-  while [ $# -gt 0 ]; do
-    case $1 in
-      --undo) undo=yes ;;
-      --dry-run) dry_run=yes ;;
-      --node | --root | --family | --base)
-        [ $# -gt 1 ] || fail "$1 requires a value. Use --help to list the options." 2
-        option "$1" "$2"
-        shift
-        ;;
-      --*=*) option "${1%%=*}" "${1#*=}" ;;
-      --help | -h)
-        usage
-        exit 0
-        ;;
-      *) fail "Unknown option: $1. Use --help to list the options." 2 ;;
-    esac
-    shift
-  done
-  [ -z "$undo" ] || return 0
-  # The copy of this script that is installed on a client starts with a line that sets IMIRROR_NODE.
-  [ -n "$nodes" ] || for name in ${IMIRROR_NODE:-}; do option --node "$name"; done
-  # A script served by a node starts with a line that sets IMIRROR_SITE to some of the nodes in that site.
-  [ -n "$nodes" ] || for name in ${IMIRROR_SITE:-}; do option --node "$name" && of_site=yes; done
-  [ -n "$nodes" ] || fail "No node was specified. Use --node HOST:PORT." 2
+# Reverts the edits of the current family, if it makes any and was set up.
+# Reads $family and $known_families. Sets $why on failure.
+revert_keys() {
+  command -v "${family}_keys" >/dev/null && is_listed "$family" "$known_families" || return 0
+  [ -n "$binary" ] || provide_binary
+  edited='' why=''
+  "${family}_keys"
 }
 
-option() { # NAME VALUE
-  case $1 in
-    --node)
-      node_name "$2"
-      nodes="${nodes:+$nodes }$node"
-      ;;
-    --root)
-      [ -d "$2" ] || fail "--root $2: no such directory" 2
-      root=${2%/}
-      ;;
-    --family)
-      case " $FAMILIES " in
-        *" $2 "*) families="$families $2" ;;
-        *) fail "--family $2: expected one of$FAMILIES" 2 ;;
-      esac
-      ;;
-    --base)
-      case $2 in
-        =* | *[[:space:]]*) ;;
-        *=http://?* | *=https://?*) bases="$bases $2" && return ;;
-      esac
-      fail "--base $2: expected ID=URL, for example epel=https://mirror.example.org/epel/9/" 2
-      ;;
-    *) fail "Unknown option: $1. Use --help to list the options." 2 ;;
-  esac
+# Deletes the files that the hooks and the binary have written since the setup.
+remove_state() {
+  [ ! -e "$root$STATE" ] || rm -rf "$root$STATE"
+  [ -n "$root" ] || remove "$RUN/state.json"
+  # A running service may still read its copies in $RUN. They disappear at the next boot.
+  [ -n "$root" ] || [ -d /run/systemd/system ] || rm -rf "$RUN"
 }
 
-# Validates TEXT and sets $node to the HOST:PORT form, which is safe to write into any configuration file.
-node_name() { # TEXT
-  node=${1#http://}
-  node=${node%/}
-  case $node in
-    \[*\]:*) host=${node%:*} port=${node##*:} ;;
-    \[*\]) host=$node port=3142 ;;
-    *:*:*) fail "--node $1: put an IPv6 address in brackets, for example [2001:db8::1]:3142" 2 ;;
-    *:*) host=${node%:*} port=${node#*:} ;;
-    *) host=$node port=3142 ;;
-  esac
-  case $host in
-    \[*:*\])
-      characters=${host#?}
-      characters=${characters%?}
-      ;;
-    '' | -* | *:*) characters=' ' ;;
-    *) characters=$host ;;
-  esac
-  case $characters in
-    *[!A-Za-z0-9:._-]*) fail "--node $1: not a valid host name; expected HOST:PORT, for example lab1.example.org:3142" 2 ;;
-  esac
-  case $port in
-    '' | 0* | *[!0-9]* | ??????*) port=65536 ;;
-  esac
-  [ "$port" -lt 65536 ] || fail "--node $1: not a valid port; expected HOST:PORT, for example lab1.example.org:3142" 2
-  node=$host:$port
-}
-
-# --- Messages
-
-fail() { # MESSAGE [STATUS]
-  printf 'imirror: %s\n' "$1" >&2
-  exit "${2:-1}"
-}
-
-say() { # TEXT
-  printf '%s\n' "$1"
-}
-
-# Queues a message to be printed before the final summary.
-tell() { # TEXT
-  say "$1" >>"$work/said"
-}
-
-# Reports, once, something that the script has skipped. Credentials are removed from URLs.
-leave() { # "SUBJECT: REASON" [HEADING]
-  line=$(say "${2:-Not cached}: $1" | sed 's,://[^/@ ]*@,://,g')
-  grep -qxF -e "$line" "$work/said" || tell "$line"
-}
-
-# Queues a message to be printed after the final summary.
-note() { # TEXT
-  say "$1" >>"$work/notes"
-}
-
-# Records that a node has served this repository during the test.
-ready() { # NAME
-  case ", $ready, " in *", $1, "*) ;; *) ready="${ready:+$ready, }$1" ;; esac
-}
-
-# Prints the words as a comma-separated list.
-names() { # "WORD…"
-  say "$1" | sed 's/ /, /g'
-}
-
-# --- Installing a copy of this script, so that the setup can be undone without a node
+# --- The script's own copy, with which the setup can be inspected and undone without a node
 
 SELF=/usr/local/sbin/imirror-setup
 
-keep_script() {
-  family=-
+# The last line of the assembled script. The braces make any truncated form of this line a syntax error.
+LAST='{ main "$@"; }'
+
+# Stages a copy of this script as $SELF, unless the imirror-client package provides it.
+# Reads $package, $sources and $nodes.
+stage_script_copy() {
+  [ -z "$package" ] || return 0
   if is_script "$0"; then
     cp "$0" "$work/script"
   else
     # The script was read from a pipe, so it has to be downloaded again.
-    get 10 "http://$alive/-/setup.sh" >"$work/script"
+    for source in $sources; do
+      get 10 "http://$source/-/setup.sh" >"$work/script"
+      ! is_script "$work/script" || break
+    done
   fi
   is_script "$work/script" || cp "$root$SELF" "$work/script" 2>/dev/null
   if is_script "$work/script"; then
-    write "$SELF" 755 kept_script
+    # Drop the lines with which a node names its site, so that the copy uses the installed settings.
+    # shellcheck disable=SC2016 # `$` is sed's address of the last line
+    write "$SELF" 755 sed -n '/^#!/,$p' "$work/script"
   else
     note "$SELF could not be written. To undo the setup: curl -fsS http://${nodes%% *}/-/setup | sh -s -- --undo"
   fi
-}
-
-kept_script() {
-  printf "#!/bin/sh\nIMIRROR_NODE='%s'\n" "$nodes"
-  sed '1,2{/^#!/d;/^IMIRROR_[A-Z]*=/d;}' "$work/script"
 }
 
 # Succeeds if FILE is a complete copy of this script.
@@ -307,70 +294,21 @@ is_script() { # FILE
   [ -f "$1" ] && [ "$(sed -n '$p' "$1")" = "$LAST" ]
 }
 
-# The last line of the assembled script. The braces make any truncated form of this line a syntax error.
-LAST='{ main "$@"; }'
-
-# --- Choosing nodes
-
-# Probes all nodes in parallel. Sets $nodes to those to configure, and $alive to the first one that responds.
-choose_nodes() {
-  reached=" $(
-    for node in $nodes; do
-      ! is_node "$node" || printf '%s ' "$node" &
-    done
-    wait
-  )"
-  alive='' lasting=''
-  for node in $nodes; do
-    case $reached in
-      *" $node "*)
-        [ -z "$of_site" ] || lasting_name "$node"
-        alive=${alive:-$node}
-        lasting="${lasting:+$lasting }$node"
-        ;;
-      *)
-        # The site lists only running nodes, so this machine probably has no route to this one. Skip it.
-        [ -z "$of_site" ] || continue
-        [ -n "$root" ] || has_address "$node" || fail "--node $node: cannot resolve the host name; nothing was changed"
-        no_answer "$node"
-        lasting="${lasting:+$lasting }$node"
-        ;;
-    esac
-  done
-  nodes=${lasting:-$nodes}
-}
-
-no_answer() { # NODE
-  refusal=$(get 2 "http://$1/-/setup" | sed -n "s/^# Refused: //p")
-  printf 'imirror: warning: %s\n' "${refusal:-no node responds at $1. If the node is running, check that its firewall allows this machine}" >&2
-}
-
-# A node's IP address can change, so prefer its host name if that name resolves to the same address on this machine.
-# Stores the preferred name in $node.
-lasting_name() { # NODE
-  name=$(get 2 "http://$1/-/api/status" | sed -n 's/^{"node":{"name":"\([A-Za-z0-9.-]\{1,\}\)".*/\1/p')
-  address=${1%:*}
-  address=${address#[}
-  [ -n "$name" ] || return 0
-  case $newline$(timeout 2 getent ahosts "$name" 2>/dev/null) in *"$newline${address%]} "*) node=$name:${1##*:} ;; esac
-}
-
-has_address() { # NODE
-  case ${1%:*} in
-    \[* | *[0-9].*[0-9].*[0-9].*[0-9]) ;;
-    *) ! command -v getent >/dev/null || timeout 2 getent hosts "${1%:*}" >/dev/null ;;
-  esac
-}
-
 # --- Helpers for the later sections
 
+# Succeeds if WORD is in the list.
+is_listed() { # WORD "WORD…"
+  case " $2 " in *" $1 "*) ;; *) return 1 ;; esac
+}
+
 # Runs COMMAND once for each matching file, with the file as its last argument.
+# Sets $file.
 each() { # DIRECTORY PATTERN COMMAND…
-  folder=$1 pattern=$2
+  searched=$1 pattern=$2
   shift 2
   set +f
   # shellcheck disable=SC2086
-  for file in "$folder"/$pattern; do
+  for file in "$searched"/$pattern; do
     set -f
     [ ! -e "$file" ] || "$@" "$file"
   done
@@ -378,13 +316,15 @@ each() { # DIRECTORY PATTERN COMMAND…
 }
 
 # Succeeds if FILE exists in one of the library directories under /usr.
+# Sets $found to its path.
 has_library() { # FILE
   found=''
-  for libraries in lib lib64 'lib/*'; do each "$root/usr" "$libraries/$1" is_found; done
+  for libraries in lib lib64 'lib/*'; do each "$root/usr" "$libraries/$1" remember_found; done
   [ -n "$found" ]
 }
 
-is_found() {
+# Sets $found.
+remember_found() { # PATH
   found=$1
 }
 

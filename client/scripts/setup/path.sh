@@ -4,48 +4,49 @@
 
 # Installs the wrapper in the directory that precedes the package manager in the most PATHs. Fails if a sudo rule
 # prevents that.
+# Reads $family. Sets $place to the wrapper's directory, and $real_directory to the package manager's.
 in_path() { # NAME
-  itself=''
-  for folder in /usr/bin /usr/sbin /bin /sbin; do
-    if [ -x "$root$folder/$1" ] && ! is_ours "$folder/$1"; then
-      itself=$folder
+  real_directory=''
+  for directory in /usr/bin /usr/sbin /bin /sbin; do
+    if [ -x "$root$directory/$1" ] && ! is_ours "$directory/$1"; then
+      real_directory=$directory
       break
     fi
   done
   find_paths >"$work/paths"
-  place='' most=-1 forbidden=''
-  for folder in /usr/local/bin /usr/local/sbin /usr/sbin; do
-    if is_same_folder "$folder" "$itself" || { [ -e "$root$folder/$1" ] && ! is_ours "$folder/$1"; }; then continue; fi
+  place='' best_count=-1 forbidden=''
+  for directory in /usr/local/bin /usr/local/sbin /usr/sbin; do
+    if is_same_directory "$directory" "$real_directory" || { [ -e "$root$directory/$1" ] && ! is_ours "$directory/$1"; }; then continue; fi
     count=0
     while read -r user path; do
-      if [ -n "$path" ] && is_first "$folder"; then
+      if [ -n "$path" ] && precedes_real_program "$directory"; then
         count=$((count + 1))
-        if [ "$user" = "$sudo" ] && sudo_forbids "$folder/$1"; then
-          forbidden=${forbidden:-$folder/$1}
+        if [ "$user" = "$sudo" ] && sudo_forbids "$directory/$1"; then
+          forbidden=${forbidden:-$directory/$1}
           continue 2
         fi
       fi
     done <"$work/paths"
-    [ "$count" -le "$most" ] || place=$folder most=$count
+    [ "$count" -le "$best_count" ] || place=$directory best_count=$count
   done
   if [ -z "$place" ] && [ -n "$forbidden" ]; then
-    leave "$1: a sudo rule names $itself/$1 and would block the imirror wrapper. Add $forbidden to the rule and run the setup again"
+    leave "$1: a sudo rule names $real_directory/$1 and would block the imirror wrapper. Add $forbidden to the rule and run the setup again"
     return 1
   fi
   [ -n "$place" ] || place=/usr/local/bin
   write "$place/$1" 755 shell_program "$1"
   while read -r user path; do
-    [ -z "$path" ] || is_first "$place" || leave "$1 when run by $user: $itself comes before the imirror wrapper in PATH"
+    [ -z "$path" ] || precedes_real_program "$place" || leave "$1 when run by $user: $real_directory comes before the imirror wrapper in PATH"
   done <"$work/paths"
-  [ -z "$itself" ] || note "Cron jobs and scripts that call $itself/$1 by its full path bypass the cache."
+  [ -z "$real_directory" ] || note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
 }
 
 # Succeeds if a sudo rule names the package manager's path or directory but not the wrapper, whose path is different.
 # Rules that allow a command and rules that deny it both count.
 sudo_forbids() { # WRAPPER_PATH
-  for folder_of_rules in /usr/etc /etc; do
-    cat "$root$folder_of_rules/sudoers" 2>/dev/null
-    each "$root$folder_of_rules/sudoers.d" '*' cat
+  for rules_directory in /usr/etc /etc; do
+    cat "$root$rules_directory/sudoers" 2>/dev/null
+    each "$root$rules_directory/sudoers.d" '*' cat
   done | grep -v -e '^[[:space:]]*#' -e '^[[:space:]]*Defaults' >"$work/rules"
   ! grep -qF -e "$1" "$work/rules" && grep -Eq "(^|[^[:alnum:]_/])(/usr)?/s?bin/(${1##*/}|[*]?)([[:space:],]|\$)" "$work/rules"
 }
@@ -59,40 +60,42 @@ find_paths() {
     return
   fi
   say "you $PATH"
-  if [ -n "${SUDO_USER:-}" ]; then sudo=you; else say "sudo $(of_command sudo -n sh -c)"; fi
-  say "root $(of_command env -i HOME="${HOME:-/root}" USER=root LOGNAME=root TERM=dumb sh -lc)"
+  if [ -n "${SUDO_USER:-}" ]; then sudo=you; else say "sudo $(path_under sudo -n sh -c)"; fi
+  say "root $(path_under env -i HOME="${HOME:-/root}" USER=root LOGNAME=root TERM=dumb sh -lc)"
   say "services $(timeout 5 systemctl show-environment 2>/dev/null </dev/null | sed -n 's/^PATH=//p')"
 }
 
 # Prints the PATH that is in effect under COMMAND, which must accept a shell command as its last argument.
-of_command() { # COMMAND…
+path_under() { # COMMAND…
   # shellcheck disable=SC2016
   timeout 5 "$@" 'printf "\nPATH %s\n" "$PATH"' 2>/dev/null </dev/null | sed -n 's/^PATH //p'
 }
 
 # Succeeds unless the package manager's directory comes before DIRECTORY in $path.
-is_first() { # DIRECTORY
+# Reads $path and $real_directory.
+precedes_real_program() { # DIRECTORY
   rest=$path:
   while [ -n "$rest" ]; do
     entry=${rest%%:*} rest=${rest#*:}
     [ "$entry" != "$1" ] || return 0
     [ -n "$entry" ] || continue
-    ! is_same_folder "$entry" "$itself" || return
-    ! is_same_folder "$entry" "$1" || return 0
+    ! is_same_directory "$entry" "$real_directory" || return
+    ! is_same_directory "$entry" "$1" || return 0
   done
 }
 
 # Compares two directories after resolving symbolic links, because /bin is often a link to /usr/bin.
-is_same_folder() { # DIRECTORY DIRECTORY
+is_same_directory() { # DIRECTORY DIRECTORY
   [ "$1" = "$2" ] || [ "$(cd -P "$root$1" && pwd)" = "$(cd -P "$root$2" && pwd || echo none)" ]
 } 2>/dev/null
 
 # Tests the wrapper by requesting from the node every repository that the wrapper would redirect there.
+# Reads $node. Sets $user_agent and $ready, and $why on failure.
 check_in_path() { # NAME USER-AGENT
   user_agent=$2
-  ours=$(sed -n "s,^$1 \\(/usr/.*bin/$1\\)\$,\\1,p" "$work/files")
-  "$ours" --imirror >"$work/shown" 2>/dev/null </dev/null || {
-    why="$ours cannot run on this machine"
+  wrapper=$(sed -n "s,^$1 \\(/usr/.*bin/$1\\)\$,\\1,p" "$work/files")
+  "$wrapper" --imirror >"$work/shown" 2>/dev/null </dev/null || {
+    why="$wrapper cannot run on this machine"
     return 1
   }
   while IFS= read -r line; do

@@ -5,9 +5,10 @@
 UNITS=/etc/systemd/system
 
 # Writes the drop-in for SERVICE. Fails if the service is not installed.
+# Reads $family.
 for_service() { # SERVICE TEXT
-  for folder in /usr/lib/systemd/system /lib/systemd/system $UNITS; do
-    if [ -e "$root$folder/$1.service" ]; then
+  for directory in /usr/lib/systemd/system /lib/systemd/system $UNITS; do
+    if [ -e "$root$directory/$1.service" ]; then
       unit "$1.service.d/imirror.conf" "$2"
       return 0
     fi
@@ -15,6 +16,8 @@ for_service() { # SERVICE TEXT
   return 1
 }
 
+# Stages a unit or a drop-in as a file of the current family.
+# Reads $family.
 unit() { # NAME TEXT
   write "$UNITS/$1" 644 say "# $OURS; $SELF --undo deletes it.
 $2"
@@ -27,24 +30,25 @@ $2"
 # systemd would create an empty file as the mount point. COMMAND times out after 12 seconds, because D-Bus waits only 25
 # seconds for a service.
 # COMMAND receives the path of the copy, and runs again whenever a WATCHED path changes.
+# Reads $family.
 show_copy() { # SERVICE NAME FILE COMMAND [LINE [WATCHED…]]
-  service=$1 maker=imirror-$2 shown=$3 command=$4 line=${5:-} copy=$RUN/$2/${3##*/}
+  service=$1 copier=imirror-$2 shown=$3 command=$4 line=${5:-} copy=$RUN/$2/${3##*/}
   shift $(($# > 4 ? 5 : 4))
   for_service "$service" "[Unit]
-Wants=$maker.service${1:+ $maker.path}
-After=$maker.service${1:+ $maker.path}
+Wants=$copier.service${1:+ $copier.path}
+After=$copier.service${1:+ $copier.path}
 
 [Service]
 BindPaths=-$copy:$shown${line:+$newline$line}" || return
   say "$family $service $shown" >>"$work/bound"
-  unit "$maker.service" "[Unit]
+  unit "$copier.service" "[Unit]
 Description=Copy of $shown that uses an IntelligentMirror node
 StartLimitIntervalSec=0
 
 [Service]
 Type=oneshot
 ExecStart=-/bin/sh -c 'test -e $shown && timeout 12 $command$copy || rm -f $copy'"
-  [ $# = 0 ] || unit "$maker.path" "[Unit]
+  [ $# = 0 ] || unit "$copier.path" "[Unit]
 Description=Watch for changes that affect the copy of $shown
 StopWhenUnneeded=yes
 
@@ -54,16 +58,18 @@ $(printf 'PathChanged=%s\n' "$@")"
 
 # Removes the drop-ins if systemd cannot create bind mounts, as in many containers. The services would otherwise fail to
 # start.
+# Reads $family.
 check_services() {
   [ -d /run/systemd/system ] || return 0
   while read -r owner service shown; do
-    if [ "$owner" != "$family" ] || ! grep -qF " $UNITS/$service.service.d/" "$work/files" || binds "$shown"; then continue; fi
-    withdraw "$family" "$UNITS/$service.service.d/imirror.conf"
+    if [ "$owner" != "$family" ] || ! grep -qF " $UNITS/$service.service.d/" "$work/files" || can_bind "$shown"; then continue; fi
+    give_up "$UNITS/$service.service.d/imirror.conf"
     leave "$service: systemd cannot bind-mount a copy of $shown on this machine, so the service bypasses the cache"
   done <"$work/bound"
 }
 
-binds() { # FILE
+# Succeeds if systemd can bind-mount another file over FILE for a service.
+can_bind() { # FILE
   [ -e "$1" ] && mkdir -p "$RUN" && true >"$RUN/trial" &&
     timeout 20 systemd-run --quiet --collect -p Type=oneshot -p "BindPaths=$RUN/trial:$1" /bin/sh -c "[ ! -s $1 ]"
 } </dev/null >/dev/null 2>&1
@@ -71,7 +77,7 @@ binds() { # FILE
 # Reloads systemd and tells PackageKit to exit when it is idle, because it reads its settings only at startup. The next
 # request starts it again.
 reload_units() {
-  [ -d /run/systemd/system ] || return 0
+  [ -z "$root" ] && [ -d /run/systemd/system ] || return 0
   [ -z "$undo" ] || systemctl stop 'imirror-*.path'
   systemctl daemon-reload
   timeout 5 busctl call --auto-start=no org.freedesktop.PackageKit /org/freedesktop/PackageKit org.freedesktop.PackageKit SuggestDaemonQuit

@@ -84,7 +84,7 @@ class Servers(unittest.TestCase):
 
     def test_lists(self) -> None:
         own, near = 'https://one.example.org/repo/', 'http://127.0.0.1:3143/HTTPS///'
-        script = """FAMILIES=''; . ./tools.sh
+        script = """FAMILIES=''; . ../setup/tools.sh
             say() { printf '%s\\n' "$1"; }
             get() { printf "$mirrors"; }
             newline='

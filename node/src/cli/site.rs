@@ -125,9 +125,13 @@ fn join_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, JoinComman
     // Older nodes do not serve their binary, so the installation command is optional.
     let program: Option<BinaryInfo> = request(socket, "GET", "/-/api/program").ok();
     let lines = JoinCommands {
-        install: program.map(|program| install_command(&token.to_text(), node, &program)),
+        install: program.as_ref().map(|program| install_command(&token.to_text(), node, program)),
         client: Some(setup::command(&address)),
-        client_checked: Some(setup::checked_command(&address)),
+        client_checked: Some(setup::checked_command(
+            &address,
+            program.as_ref(),
+            &site_keys::site_key(token).to_string(),
+        )),
     };
     Some((node, lines))
 }

@@ -391,8 +391,7 @@ fn the_site_screen() {
     let token = ("--set".to_owned(), "site.token".to_owned(), "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72".to_owned());
     let loaded = |settings| config::load(&Overrides { settings, ..Overrides::default() }, &here).unwrap();
     insta::assert_snapshot!(site::format_site_info(&site::show_site(loaded(vec![token])).unwrap()));
-    let program =
-        BinaryInfo { path: "/-/program/imirror-x86_64".into(), machine: "x86_64".into(), sha256: "00ff".into() };
+    let program = BinaryInfo::new("x86_64", "00ff");
     let line = site::install_command("im1…", "192.0.2.1:3142".parse().unwrap(), &program);
     // Mask the digest in the snapshot, because it changes whenever the script does.
     let digest = line.split('"').find_map(|word| word.strip_suffix("  -")).unwrap();

@@ -1,9 +1,12 @@
-//! Serves the running binary and its install script, so that another machine can become a node. The running version is
-//! served even if an upgrade has replaced the file on disk. Releases use the same install script.
+//! Serves the running binary, the release's binaries for other architectures, and the install script. Clients and new
+//! nodes download them. The running version is served even if an upgrade has replaced the file on disk. Releases use
+//! the same install script.
+
+mod other_machines;
 
 use std::fs::File;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -15,86 +18,125 @@ use super::pages::text_response;
 use crate::fault::Fault;
 use crate::os::mapping::Mapping;
 use crate::os::tasks;
+use other_machines::BinaryDirectory;
+pub use other_machines::binaries_in;
 
-const DIR: &str = "/-/program/";
+const URL_DIRECTORY: &str = "/-/program/";
 const SCRIPT: &str = "install";
 
-/// The details that another machine needs to download and verify the binary.
+/// The prefix of a binary's file name. The rest is the architecture, as printed by `uname -m`.
+const NAME_PREFIX: &str = "imirror-";
+
+/// The directory in which the packages and `imirror install` put the binaries for other architectures.
+pub const OTHER_BINARIES: &str = "/usr/lib/imirror";
+
+static OTHERS: LazyLock<BinaryDirectory> = LazyLock::new(|| BinaryDirectory::new(OTHER_BINARIES.into()));
+
+/// The details that another machine needs to download and verify a binary.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BinaryInfo {
     /// The URL path at which the node serves the binary.
     pub path: String,
     /// The CPU architecture, as printed by `uname -m`.
     pub machine: String,
+    /// The SHA-256 of the binary in hexadecimal.
     pub sha256: String,
+    /// The binaries for other architectures that the node serves too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<BinaryInfo>,
 }
 
-/// Returns the script that installs the binary from the node at this `HOST:PORT`.
-pub fn script(BinaryInfo { machine, sha256, .. }: &BinaryInfo, node: &str) -> String {
-    let from = format!("http://{node}{}", DIR.trim_end_matches('/'));
+impl BinaryInfo {
+    /// Describes the binary for one architecture.
+    pub fn new(machine: &str, sha256: &str) -> Self {
+        let path = format!("{URL_DIRECTORY}{NAME_PREFIX}{machine}");
+        Self { path, machine: machine.into(), sha256: sha256.into(), others: Vec::new() }
+    }
+
+    /// Returns one `SHA256 MACHINE` line for each binary, as the setup and install scripts expect them. The last line
+    /// has no newline.
+    pub fn checksum_lines(&self) -> String {
+        let all = std::iter::once(self).chain(&self.others);
+        all.map(|binary| format!("{} {}", binary.sha256, binary.machine)).collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// Returns the script that installs a binary from the node at this `HOST:PORT`.
+pub fn script(binaries: &BinaryInfo, node: &str) -> String {
+    let from = format!("http://{node}{}", URL_DIRECTORY.trim_end_matches('/'));
     let script = include_str!("../../../deploy/install.sh");
-    script.replace("@FROM@", &from).replace("@PROGRAMS@", &format!("{sha256} {machine}"))
+    script.replace("@FROM@", &from).replace("@PROGRAMS@", &binaries.checksum_lines())
 }
 
 /// Returns the URL of the script at the node with this `HOST:PORT`.
 pub fn script_url(node: &str) -> String {
-    format!("http://{node}{DIR}{SCRIPT}")
+    format!("http://{node}{URL_DIRECTORY}{SCRIPT}")
 }
 
-/// Serves the binary or the install script. `node` is the `HOST:PORT` by which the client reached this node.
+/// Serves a binary or the install script. `node` is the `HOST:PORT` by which the client reached this node.
 pub(super) async fn respond(path: &str, node: &str) -> Option<Response<Bytes>> {
-    let file_name = path.strip_prefix(DIR)?;
-    if file_name == SCRIPT {
-        return Some(match describe().await {
-            Ok(program) => text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script(&program, node)),
-            Err(fault) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{fault}\n")),
-        });
-    }
-    let machine = machine();
-    if file_name != name(&machine) {
-        let there = format!(
-            "this node runs on {machine} and serves the binary only for that architecture: {DIR}{}\n",
-            name(&machine)
-        );
-        return Some(text_response(StatusCode::NOT_FOUND, "text/plain", there));
-    }
-    Some(match running() {
-        Ok(program) => text_response(StatusCode::OK, "application/octet-stream", program.bytes(0..program.len())),
-        Err(error) => {
-            text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{}\n", unreadable(&error)))
-        }
-    })
+    let response = match path.strip_prefix(URL_DIRECTORY)? {
+        SCRIPT => describe().await.map(|binaries| {
+            text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script(&binaries, node))
+        }),
+        file_name => serve_binary(file_name).await,
+    };
+    Some(
+        response.unwrap_or_else(|fault| {
+            text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", format!("{fault}\n"))
+        }),
+    )
 }
 
-/// Describes the running binary. The first call reads the whole file to compute its SHA-256.
-pub(super) async fn describe() -> Result<BinaryInfo, Fault> {
-    static DIGEST: OnceCell<String> = OnceCell::const_new();
-    let digest = || async {
-        let read = tasks::run_blocking("digest of the program", || {
-            running().map(|program| Sha256::digest(program.bytes(0..program.len())))
-        });
-        let digest = read.await.map_err(|_| Fault::internal("cannot read the imirror binary"))?;
-        let digest = digest.map_err(|error| unreadable(&error))?;
-        Ok::<_, Fault>(digest.iter().map(|byte| format!("{byte:02x}")).collect())
+async fn serve_binary(file_name: &str) -> Result<Response<Bytes>, Fault> {
+    let requested = file_name.strip_prefix(NAME_PREFIX).unwrap_or_default().to_owned();
+    let content = match requested == machine() {
+        true => Some(read_running_binary().map_err(|error| unreadable(&error))?),
+        false => read_blocking(move || OTHERS.read(&requested)).await?,
     };
-    let sha256 = DIGEST.get_or_try_init(digest).await?.clone();
-    let machine = machine();
-    Ok(BinaryInfo { path: format!("{DIR}{}", name(&machine)), machine, sha256 })
+    if let Some(content) = content {
+        return Ok(text_response(StatusCode::OK, "application/octet-stream", content));
+    }
+    let own = describe().await?;
+    let paths: Vec<&str> = std::iter::once(&own).chain(&own.others).map(|binary| &*binary.path).collect();
+    let message = format!(
+        "This node serves only these binaries: {}. To add another architecture, copy its binary from the release to \
+         {OTHER_BINARIES}/ on the node.\n",
+        paths.join(", ")
+    );
+    Ok(text_response(StatusCode::NOT_FOUND, "text/plain", message))
+}
+
+/// Describes the running binary and those for other architectures. Each file is read once to compute its SHA-256.
+pub(super) async fn describe() -> Result<BinaryInfo, Fault> {
+    static SHA256: OnceCell<String> = OnceCell::const_new();
+    let hash = || read_blocking(|| read_running_binary().map(|content| sha256_hex(&content)));
+    let mut own = BinaryInfo::new(&machine(), SHA256.get_or_try_init(hash).await?);
+    let others = read_blocking(|| Ok(OTHERS.describe())).await?;
+    own.others = others.into_iter().filter(|other| other.machine != own.machine).collect();
+    Ok(own)
+}
+
+/// Returns the SHA-256 of `content` in hexadecimal.
+pub(super) fn sha256_hex(content: &[u8]) -> String {
+    format!("{:x}", Sha256::digest(content))
+}
+
+async fn read_blocking<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, Fault> {
+    let result = tasks::run_blocking("reading a binary", read).await;
+    result.map_err(|_| Fault::internal("cannot read the imirror binary"))?.map_err(|error| unreadable(&error))
 }
 
 /// Maps the running binary. The mapping is stable because the kernel forbids writes to a running executable.
-fn running() -> io::Result<Arc<Mapping>> {
+fn read_running_binary() -> io::Result<Bytes> {
     let file = File::open("/proc/self/exe")?;
     let len = file.metadata()?.len();
-    Mapping::new(file, len)
+    let mapping: Arc<Mapping> = Mapping::new(file, len)?;
+    Ok(mapping.bytes(0..len))
 }
 
 fn unreadable(error: &io::Error) -> Fault {
     Fault::disk("the imirror binary", error)
-}
-
-fn name(machine: &str) -> String {
-    format!("imirror-{machine}")
 }
 
 fn machine() -> String {
@@ -111,7 +153,7 @@ mod tests {
         let served = respond(&program.path, "").await.unwrap();
         assert_eq!(served.status(), StatusCode::OK);
         assert!(served.body()[..] == std::fs::read(std::env::current_exe().unwrap()).unwrap());
-        assert_eq!(program.sha256, format!("{:x}", Sha256::digest(served.body())));
+        assert_eq!(program.sha256, sha256_hex(served.body()));
     }
 
     #[tokio::test]
@@ -120,11 +162,11 @@ mod tests {
         let text = String::from_utf8_lossy(script.body()).into_owned();
         let BinaryInfo { machine, sha256, .. } = describe().await.unwrap();
         assert!(text.contains("FROM='http://192.0.2.1:3142/-/program'") && !text.contains("@FROM@"), "{text}");
-        assert!(text.contains(&format!("PROGRAMS='{sha256} {machine}'")), "{text}");
+        assert!(text.contains(&format!("PROGRAMS='{sha256} {machine}")), "{text}");
     }
 
     #[tokio::test]
-    async fn other_architecture_gets_404_naming_available_binary() {
+    async fn missing_architecture_gets_404_naming_available_binary() {
         let other = respond("/-/program/imirror-vax", "").await.unwrap();
         assert_eq!(other.status(), StatusCode::NOT_FOUND);
         assert!(String::from_utf8_lossy(other.body()).contains(&machine()));

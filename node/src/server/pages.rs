@@ -12,10 +12,10 @@ use http::header::{
 use http::{HeaderValue, Method, Response, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-use super::binary;
 use super::events::EventBroadcaster;
 use super::lists::SiteNodes;
 use super::page::{self, View};
+use super::{binary, setup};
 use crate::cluster::site_keys::SiteKeys;
 use crate::content::Url;
 use crate::fault::Fault;
@@ -125,7 +125,12 @@ pub async fn respond(
                 Audience::Operator => &status.node.address,
                 Audience::Client(address) => address,
             };
-            html_response(page::clients_page(&status, address))
+            let (binaries, site_key) = (binary::describe().await.ok(), operations.site_key().to_string());
+            html_response(page::clients_page(
+                &status,
+                address,
+                &setup::checked_command(address, binaries.as_ref(), &site_key),
+            ))
         }
         "/-/why" if reads => {
             let name =

@@ -124,6 +124,11 @@ impl ClientService {
         let host = headers.get(HOST).and_then(|host| host.to_str().ok());
         let requester = Requester { address: client.address, local: client.local, host };
         let reads = method == Method::GET || method == Method::HEAD;
+        let site_for_client = || setup::SiteForClient {
+            nodes: lists::nodes_for_setup(&requester, &*self.operations),
+            source: requester.own_name(),
+            key: self.operations.site_key().to_string(),
+        };
         let (page, live) = if let Some(list) = NodeListKind::from_path(path) {
             if let Some(setup) = list.client_setup(headers) {
                 self.telemetry.record_client_setup(self.clock.now(), client.address, setup);
@@ -131,9 +136,7 @@ impl ClientService {
             (lists::respond(list, method, &requester, &*self.operations, &self.repos).await?, None)
         } else if let Some(asset) = assets::respond(path, headers).filter(|_| reads) {
             (asset, None)
-        } else if let Some(script) =
-            setup::respond(path, || lists::nodes_for_setup(&requester, &*self.operations)).filter(|_| reads)
-        {
+        } else if let Some(script) = setup::respond(path, site_for_client).await.filter(|_| reads) {
             (script, None)
         } else if let Some(program) = binary::respond(path, &requester.own_name()).await.filter(|_| reads) {
             (program, None)

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use http::{Response, StatusCode};
 pub use imirror_client::scripts::setup_script as script;
-use sha2::{Digest, Sha256};
 
+use super::binary::{self, BinaryInfo};
 use super::pages::text_response;
 use crate::family::ClientTool;
 
@@ -22,34 +22,57 @@ pub fn command(node: &str) -> String {
     format!("curl -fsS --connect-timeout 5 http://{node}/-/setup | sudo sh")
 }
 
-/// Returns a setup command for untrusted networks. It verifies the script's SHA-256 before running it.
-pub fn checked_command(node: &str) -> String {
+/// Returns a setup command for untrusted networks. It verifies the SHA-256 of the script, which contains the checksums
+/// of the node's `binaries`, and makes the client accept only the site with this key.
+pub fn checked_command(node: &str, binaries: Option<&BinaryInfo>, site_key: &str) -> String {
     format!(
-        "curl -fsS --connect-timeout 5 http://{node}/-/setup.sh -o setup.sh && echo '{}  setup.sh' | sha256sum -c && sudo sh setup.sh --node {node}",
-        sha256()
+        "curl -fsS --connect-timeout 5 http://{node}/-/setup.sh -o setup.sh && echo '{}  setup.sh' | sha256sum -c && \
+         sudo sh setup.sh --site {node} --site-key {site_key}",
+        binary::sha256_hex(script_with_checksums(binaries).as_bytes())
     )
 }
 
-/// Returns the SHA-256 of the setup script in hexadecimal.
-pub fn sha256() -> String {
-    Sha256::digest(script()).iter().map(|byte| format!("{byte:02x}")).collect()
+/// Returns the script that `/-/setup.sh` serves. It is identical on all nodes that have the same binaries.
+fn script_with_checksums(binaries: Option<&BinaryInfo>) -> String {
+    script_with_variable("IMIRROR_BINARIES", &binaries.map(BinaryInfo::checksum_lines).unwrap_or_default())
 }
 
-/// Serves the setup script. `nodes` returns the `HOST:PORT` of each node that the client should use, in order.
-pub(super) fn respond(path: &str, nodes: impl FnOnce() -> Vec<String>) -> Option<Response<Bytes>> {
-    let response = match path.split('?').next()? {
-        "/-/setup.sh" => Bytes::from_static(script().as_bytes()),
+/// Returns the setup script with an assignment after its `#!` line. `value` must not contain a single quote.
+pub fn script_with_variable(name: &str, value: &str) -> String {
+    script().replacen('\n', &format!("\n{name}='{value}'\n"), 1)
+}
+
+/// The details of the site that `/-/setup` puts in front of the script.
+pub(super) struct SiteForClient {
+    /// The `HOST:PORT` of each node that the client should try first, in order.
+    pub(super) nodes: Vec<String>,
+    /// The `HOST:PORT` by which the client reached this node.
+    pub(super) source: String,
+    /// The site's public key.
+    pub(super) key: String,
+}
+
+/// Serves the setup script. If the node cannot read its binary, the script sets up only the package managers.
+pub(super) async fn respond(path: &str, site: impl FnOnce() -> SiteForClient) -> Option<Response<Bytes>> {
+    let header = match path.split('?').next()? {
+        "/-/setup.sh" => String::new(),
         "/-/setup" => {
-            let nodes = nodes().join(" ");
+            let SiteForClient { nodes, source, key } = site();
+            let nodes = nodes.join(" ");
             // The node names are the only request data in the script, and must not contain shell metacharacters.
-            if !is_plain(&nodes) {
-                return Some(text_response(StatusCode::BAD_REQUEST, "text/plain", "this is no name of a host\n"));
+            if !is_plain(&nodes) || !is_plain(&source) {
+                return Some(text_response(
+                    StatusCode::BAD_REQUEST,
+                    "text/plain",
+                    "The Host header is not a valid host name.\n",
+                ));
             }
-            format!("IMIRROR_SITE='{nodes}'\n{}", script()).into()
+            format!("IMIRROR_SITE='{nodes}'\nIMIRROR_SITE_KEY='{key}'\nIMIRROR_SOURCE='{source}'\n")
         }
         _ => return None,
     };
-    Some(text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", response))
+    let script = header + &script_with_checksums(binary::describe().await.ok().as_ref());
+    Some(text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script))
 }
 
 /// Returns a script that prints `why` and fails. Client scripts match on its first line.

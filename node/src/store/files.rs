@@ -344,13 +344,13 @@ fn make_dir(path: &Path) -> Result<(), Fault> {
 fn io_fault(operation: &str, path: &Path, error: &io::Error) -> Fault {
     let advice = match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
-            "the file system is read-only. Mount it read-write, add the path to ReadWritePaths= in the systemd \
-             unit"
+            "the file system is read-only, or the cache's disk is not mounted. Mount it read-write, add the path to \
+             ReadWritePaths= in the systemd unit"
         }
         ErrorKind::AlreadyExists | ErrorKind::NotADirectory => {
             "part of the path is not a directory. Move that file away"
         }
-        ErrorKind::PermissionDenied => "make the user that runs imirror its owner",
+        ErrorKind::PermissionDenied => "check that its disk is mounted, make the user that runs imirror its owner",
         _ => "fix the error",
     };
     Fault::disk(

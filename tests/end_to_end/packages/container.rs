@@ -17,10 +17,9 @@ use imirror_tests::origin::{Misbehaviour, Page};
 
 use super::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian, recipe, run_command, source};
 
-/// Builds the images `$DEBIAN` and `$RUST`, using [`SYSTEM_SETUP_SCRIPT`]. The first has apt and a repository with the
-/// packages that certificates need. The second also has the tools in `/mnt/rust`. Separate cgroups and a build network
-/// are not under test, and are not permitted everywhere.
-const BASE_IMAGES_SCRIPT: &str = r#"
+/// Configures podman, and creates a minimal system in `/tmp/bases/debian`, using [`SYSTEM_SETUP_SCRIPT`]. Separate
+/// cgroups and a build network are not under test, and are not permitted everywhere.
+const MINIMAL_SYSTEM: &str = r#"
 mkdir -p /var/lib/containers /etc/containers /tmp/bases
 mount -t tmpfs -o mode=755 tmpfs /var/lib/containers
 cat > /etc/containers/containers.conf <<'END'
@@ -32,7 +31,11 @@ env = ["BUILDAH_ISOLATION=chroot"]
 END
 cd /tmp/bases
 system debian apt
+"#;
 
+/// Continues [`MINIMAL_SYSTEM`] and builds the images `$DEBIAN` and `$RUST`. The first has apt and a repository with the
+/// packages that certificates need. The second also has the tools in `/mnt/rust`.
+const BASE_IMAGES_SCRIPT: &str = r#"
 mkdir -p debian/srv/repository
 for package in $(closure ca-certificates | grep -vxF -f base); do
   unpack package "$package"
@@ -75,7 +78,7 @@ fn base_images() -> [String; 2] {
 /// Returns the source files of the binary, according to the compiler's dependency files.
 fn made_of() -> Vec<PathBuf> {
     let parts = std::fs::read_dir(program().with_file_name("deps")).expect("it was made by cargo");
-    let is_of_the_program = |name: &str| ["imirror-", "imirror_protocol-"].iter().any(|part| name.starts_with(part));
+    let is_of_the_program = |name: &str| ["imirror-", "imirror_"].iter().any(|part| name.starts_with(part));
     let notes = parts.map(|file| file.unwrap().path()).filter(|path| {
         path.extension().is_some_and(|extension| extension == "d")
             && is_of_the_program(path.file_name().unwrap().to_str().unwrap())
@@ -103,7 +106,8 @@ fn prepare(machine: &Machine) {
         Command::new("sh").args(["-ec", copy, "sh"]).arg(machine.shared().join("source")).current_dir(source("")),
     );
     let [rust, debian] = base_images();
-    machine.shell(&format!("DEBIAN={debian} RUST={rust}\n{SYSTEM_SETUP_SCRIPT}\n{BASE_IMAGES_SCRIPT}"));
+    machine
+        .shell(&format!("DEBIAN={debian} RUST={rust}\n{SYSTEM_SETUP_SCRIPT}\n{MINIMAL_SYSTEM}\n{BASE_IMAGES_SCRIPT}"));
 }
 
 fn inspect(machine: &Machine, kind: &str) -> serde_json::Value {
@@ -189,6 +193,32 @@ fn container_image_builds_and_runs() {
     trial.fetch();
     machine.shell(&format!("{stop}\n{remove}\n{purge}"));
     assert_eq!(machine.shell("podman ps --all --quiet; podman volume ls --quiet"), "", "nothing is left");
+}
+
+#[test]
+fn image_build_uses_the_cache_and_keeps_no_trace_of_it() {
+    let mut trial = PackageFixture::new(debian());
+    let (machine, node, [_, debian]) = (&trial.machine, trial.first.address(), base_images());
+    run_command(Command::new("cp").arg("-r").arg(source("deploy/container-build")).arg(machine.shared()));
+    machine.shell(&format!(
+        "{SYSTEM_SETUP_SCRIPT}\n{MINIMAL_SYSTEM}
+         echo 'deb [trusted=yes] {} stable main' > debian/etc/apt/sources.list
+         tar -C debian -c . | podman import --quiet - {debian}
+         cd /mnt/container-build; sed -i 's/ hello/ imirror-hello/' Containerfile; echo {node} > node.txt",
+        trial.origin.url("")
+    ));
+    let build = "cd container-build; podman build --no-cache --tag built --secret id=package-cache,src=node.txt . 2>&1";
+    let output = machine.shell(build);
+    assert!(trial.first.status()["traffic"]["bytes_to_clients"].as_u64().unwrap() >= trial.package as u64, "{output}");
+    let traces = machine.shell(&format!(
+        "podman history --no-trunc built | grep -F {node} || true
+         cd \"$(podman image mount built)\"; test -f usr/share/hello/data
+         find . ! -name '*imirror-hello*' '(' -name '*imirror*' -o -name '*-cache' -path './run/*' -o -path './tmp/*' ')'
+         grep -rlF {node} etc var usr/local || true"
+    ));
+    assert_eq!(traces, "");
+    trial.first.stop();
+    assert!(trial.machine.shell(build).contains("packages are downloaded from upstream"));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests the deb and rpm packages on temporary machines with systemd and the distribution's tools. The commands in
 //! `deploy/README.md` are used to install, start, upgrade, join, remove and purge.
 
+mod client;
 mod container;
 mod files;
 
@@ -87,7 +88,7 @@ pub(super) fn recipe<const N: usize>(heading: &str) -> [String; N] {
 }
 
 /// Packages the binary under test as `version`. If `new_line` is not empty, it is added to the shipped configuration.
-fn build(kind: &str, version: &str, new_line: &str, out: &Path) {
+fn build(package: &str, kind: &str, version: &str, new_line: &str, out: &Path) {
     let [command] = recipe::<1>("Build the packages");
     let tree = tempfile::tempdir().unwrap();
     run_command(Command::new("cp").arg("-r").args([source("deploy"), source("README.md")]).arg(tree.path()));
@@ -101,7 +102,7 @@ fn build(kind: &str, version: &str, new_line: &str, out: &Path) {
     std::fs::write(&later, script).unwrap();
     std::fs::set_permissions(&later, std::fs::Permissions::from_mode(0o755)).unwrap();
     let mut build = Command::new("sh");
-    build.args(["-ec", &format!("{command} \"$@\""), "sh", "--fast", "--version", version, kind]);
+    build.args(["-ec", &format!("{command} \"$@\""), "sh", "--fast", "--only", package, "--version", version, kind]);
     run_command(build.arg("--binary").arg(later).arg("--out").arg(out).current_dir(tree.path()));
 }
 
@@ -160,7 +161,7 @@ fn fedora() -> Family {
                   realpath \"$library\"; done | /usr/lib/rpm/elfdeps --provides | sort -u";
             let provided = run_command(Command::new("sh").args(["-ec", provided]).arg(program()));
             let mut spec = "Name: this-machine\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\n".to_owned();
-            for name in ["/bin/sh", "systemd = 250", "rtld(GNU_HASH)"].into_iter().chain(provided.lines()) {
+            for name in ["/bin/sh", "systemd = 250", "rtld(GNU_HASH)", "curl", "coreutils", "findutils", "grep", "sed"].into_iter().chain(provided.lines()) {
                 spec += &format!("Provides: {name}\n");
             }
             std::fs::write(machine.shared().join("this-machine.spec"), spec + "%description\ntest\n%files\n").unwrap();
@@ -215,17 +216,20 @@ impl PackageFixture {
         Self { family, program: "imirror", origin, package, machine, first, lan }
     }
 
-    /// Installs a package with the documented commands, from a directory that contains only that package.
-    fn install(&self, version: &str, new_line: &str) {
+    /// Installs a package with the documented commands, from a directory that contains only that package. Returns the
+    /// output.
+    fn install(&self, version: &str, new_line: &str) -> String {
         let machine = &self.machine;
         let built = machine.shared().join(version);
         if !built.exists() {
-            build(self.family.kind, version, new_line, &built);
+            build("imirror", self.family.kind, version, new_line, &built);
         }
         machine.shell(&format!("rm -f imirror[_-]*; cp {version}/* ."));
-        self.family.install.iter().for_each(|line| drop(machine.shell(line)));
+        let output: String =
+            self.family.install.iter().map(|line| machine.shell(&format!("exec 2>&1; {line}"))).collect();
         assert_eq!(machine.shell(self.family.version), format!("{version}-1"));
         assert_eq!(machine.shell("systemctl is-active imirror; systemctl is-enabled imirror"), "active\nenabled\n");
+        output
     }
 
     /// Returns the status of the node on the machine.
@@ -444,7 +448,8 @@ impl PackageFixture {
         let (machine, family) = (&self.machine, &self.family);
         assert_eq!(self.remaining_files(), "", "before");
         self.is_tried();
-        self.install("0.1.0", "");
+        let output = self.install("0.1.0", "");
+        assert!(output.contains("imirror site show"), "the next steps are missing: {output}");
         self.assert_installed();
         self.is_for_its_package_manager();
         self.assert_requires_root();
@@ -518,4 +523,10 @@ fn rpm_package_works_from_installation_to_removal() {
     recipe::<6>("Settings").iter().for_each(|line| drop(trial.machine.shell(line)));
     trial.status();
     assert!(trial.machine.path("/srv/imirror/index.redb").exists());
+    // The cache's disk is not mounted.
+    trial.machine.shell("systemctl stop imirror; mv /srv/imirror /srv/elsewhere");
+    assert!(!trial.machine.succeeds("systemctl start imirror"));
+    trial
+        .machine
+        .wait_for("the node explains why", || trial.machine.shell("journalctl -u imirror").contains("is not mounted"));
 }

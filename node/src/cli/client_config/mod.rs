@@ -19,7 +19,7 @@ use crate::server::setup;
 
 #[derive(Debug, Args)]
 pub(super) struct ClientConfigArgs {
-    /// Use this node. Repeat the option in order of preference (default: the local node and its peers).
+    /// Use this node. Repeat the option in order of preference (default: follow the site of the local node).
     #[arg(long, value_name = "HOST:PORT")]
     node: Vec<String>,
     /// Configure this machine's package manager. It falls back to upstream when the nodes are down.
@@ -78,18 +78,22 @@ pub(super) fn dispatch(
         write_stdout(&setup::manual_setup(client, &node))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let nodes = match options.apply && options.node.is_empty() {
+    let site_nodes = match options.apply && options.node.is_empty() {
         true => site_addresses(&load()?.config.socket)?,
-        false => options.node.clone(),
+        false => Vec::new(),
     };
-    let ended = setup_script_command(client, options, &nodes)?.status().context("cannot run sh")?;
+    let ended = setup_script_command(client, options, &site_nodes)?.status().context("cannot run sh")?;
     let code = ended.code().and_then(|code| u8::try_from(code).ok());
     Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
 /// Builds the command that runs the setup script. The shell reads the script from an in-memory file, so that the script
-/// can save a copy of itself on the client.
-fn setup_script_command(client: &ClientTool, options: &ClientConfigArgs, nodes: &[String]) -> anyhow::Result<Command> {
+/// can save a copy of itself on the client. The script installs this binary instead of downloading one.
+fn setup_script_command(
+    client: &ClientTool,
+    options: &ClientConfigArgs,
+    site_nodes: &[String],
+) -> anyhow::Result<Command> {
     let mut file = File::from(
         memfd_create("imirror-setup", MemfdFlags::CLOEXEC)
             .context("cannot create an in-memory file for the setup script")?,
@@ -98,9 +102,10 @@ fn setup_script_command(client: &ClientTool, options: &ClientConfigArgs, nodes: 
     file.rewind()?;
     let mut sh = Command::new("sh");
     sh.args(["/dev/stdin", "--family", client.name, "--root"]).arg(&options.root).stdin(file);
+    sh.args(["--binary", &format!("/proc/{}/exe", std::process::id())]);
     let flags = [("--undo", options.undo), ("--dry-run", options.dry_run)];
     sh.args(flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag));
-    for (flag, values) in [("--node", nodes), ("--base", &options.base)] {
+    for (flag, values) in [("--site", site_nodes), ("--node", &options.node[..]), ("--base", &options.base[..])] {
         sh.args(values.iter().flat_map(|value| [flag, value]));
     }
     Ok(sh)

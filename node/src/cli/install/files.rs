@@ -10,6 +10,9 @@ use clap_complete::Shell;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
+use crate::server::binary::{OTHER_BINARIES, binaries_in};
+use crate::server::setup;
+
 pub(super) const BINARY_PATH: &str = "/usr/bin/imirror";
 pub(in crate::cli) const UNIT_PATH: &str = "/usr/lib/systemd/system/imirror.service";
 
@@ -69,6 +72,21 @@ pub(super) fn install_under(root: &Path, command: &Command) -> io::Result<()> {
     fs::create_dir_all(root.join("etc/imirror/conf.d"))
 }
 
+/// Writes the binary, the setup script and the configuration file of the `imirror-client` package under `root`.
+pub(super) fn install_client_under(root: &Path) -> io::Result<()> {
+    write_file(&root.join("usr/lib/imirror-client/imirror"), &fs::read("/proc/self/exe")?)?;
+    write_file(
+        &root.join("usr/sbin/imirror-setup"),
+        setup::script_with_variable("IMIRROR_PACKAGED", "yes").as_bytes(),
+    )?;
+    write_file(&root.join("etc/imirror-client.conf"), source!("deploy/client/imirror-client.conf").as_bytes())
+}
+
+/// Returns whether the file at `path` has the same content as the running binary.
+pub(super) fn is_this_binary(path: &Path) -> bool {
+    matches!((fs::read(path), fs::read("/proc/self/exe")), (Ok(other), Ok(own)) if other == own)
+}
+
 /// Adds the manual pages of a command and all of its visible subcommands to `files`.
 fn add_manual_pages(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io::Result<()> {
     for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
@@ -86,6 +104,25 @@ fn add_manual_pages(command: Command, files: &mut Vec<(PathBuf, Vec<u8>)>) -> io
 pub(super) struct ReplacedFiles(Vec<(PathBuf, Option<Vec<u8>>)>);
 
 impl ReplacedFiles {
+    /// Returns whether every file was already up to date.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Installs the binaries for other architectures from `source`. An upgrade first removes the previous ones, so that
+    /// clients never get a binary of another version than their setup script.
+    pub(super) fn install_other_binaries(&mut self, source: Option<&Path>) -> io::Result<()> {
+        if self.0.iter().any(|(path, previous)| path == Path::new(BINARY_PATH) && previous.is_some()) {
+            for path in binaries_in(Path::new(OTHER_BINARIES)).into_values() {
+                self.0.push((path.clone(), Some(fs::read(&path)?)));
+                remove(&path)?;
+            }
+        }
+        source.map(binaries_in).unwrap_or_default().into_values().try_for_each(|path| {
+            self.install(Path::new(OTHER_BINARIES).join(path.file_name().unwrap_or_default()), &fs::read(&path)?)
+        })
+    }
+
     /// Installs a file and records its previous contents. An existing configuration file is left unchanged.
     pub(super) fn install(&mut self, path: PathBuf, bytes: &[u8]) -> io::Result<()> {
         let previous = match fs::read(&path) {
@@ -93,7 +130,7 @@ impl ReplacedFiles {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        if previous.is_some() && path == Path::new(CONFIG_PATH) {
+        if previous.as_deref().is_some_and(|previous| previous == bytes || path == Path::new(CONFIG_PATH)) {
             return Ok(());
         }
         write_file(&path, bytes)?;
@@ -115,9 +152,11 @@ fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(dir)?;
     let new = dir.join(".imirror.new");
+    let is_program =
+        ["usr/bin/imirror", "imirror-client/imirror", "sbin/imirror-setup"].iter().any(|name| path.ends_with(name));
     let written = File::create(&new).and_then(|mut file| {
         file.write_all(bytes)?;
-        file.set_permissions(Permissions::from_mode(if path.ends_with("usr/bin/imirror") { 0o755 } else { 0o644 }))?;
+        file.set_permissions(Permissions::from_mode(if is_program { 0o755 } else { 0o644 }))?;
         file.sync_all()?;
         fs::rename(&new, path)
     });

@@ -15,9 +15,11 @@ use clap::{Args, Command};
 use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
-use super::{doctor, site};
+use super::{doctor, request, site};
 use crate::config::{Config, LoadedConfig};
+use crate::server::binary::{OTHER_BINARIES, binaries_in};
 use crate::server::setup;
+use crate::telemetry::status::Status;
 pub(super) use files::UNIT_PATH;
 use files::{BINARY_PATH, ReplacedFiles};
 use machine::{PackageManager, User, command_output, run_tool};
@@ -43,6 +45,12 @@ pub(super) struct InstallArgs {
     /// Only write the files under this directory, for packaging. The service is not started.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["join", "take_over"])]
     root: Option<PathBuf>,
+    /// With --root, write the files of the imirror-client package instead.
+    #[arg(long, requires = "root", hide = true)]
+    client: bool,
+    /// Also install the binaries named imirror-MACHINE in this directory, for clients with other architectures.
+    #[arg(long, value_name = "DIR", conflicts_with = "root")]
+    other_binaries: Option<PathBuf>,
     /// The URL that the install script was downloaded from.
     #[arg(long, value_name = "URL", hide = true)]
     from: Option<String>,
@@ -111,7 +119,9 @@ pub(super) fn install(
     load: impl Fn() -> anyhow::Result<LoadedConfig>,
 ) -> anyhow::Result<String> {
     if let Some(root) = &options.root {
-        files::install_under(root, command).with_context(|| format!("cannot write to {}", root.display()))?;
+        let written =
+            if options.client { files::install_client_under(root) } else { files::install_under(root, command) };
+        written.with_context(|| format!("cannot write to {}", root.display()))?;
         return Ok(String::new());
     }
     machine::check_installable()?;
@@ -132,6 +142,7 @@ pub(super) fn install(
     if user_node.is_none() {
         check_port(&loaded.config, options)?;
     }
+    let is_running = user_node.is_none() && is_running_as_requested(&loaded.config, token.as_ref(), options.node);
     // Set the umask, so that the installed files get the same permissions as those from the packages.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     let (previous, mut replaced, mut takeover) = (PreviousState::capture(loaded), ReplacedFiles::default(), None);
@@ -143,11 +154,25 @@ pub(super) fn install(
         if packager.is_none() {
             install_files(command, &mut replaced)?;
         }
-        start_service(&load, token.as_ref(), options.node)
+        // The node reads the binaries for other architectures on demand, so they do not call for a restart.
+        let needs_restart = !is_running || !replaced.is_empty();
+        if packager.is_none() {
+            replaced
+                .install_other_binaries(options.other_binaries.as_deref())
+                .with_context(|| format!("cannot update {OTHER_BINARIES}"))?;
+        }
+        match needs_restart {
+            true => start_service(&load, token.as_ref(), options.node)?,
+            false => run_tool("systemctl", &["enable", SERVICE_UNIT])?,
+        }
+        anyhow::Ok(needs_restart)
     };
     match install() {
-        Ok(()) => {
-            let more = [takeover.map(Takeover::commit), left.map(|user| options.takeover_hint(&user) + "\n")];
+        Ok(was_restarted) => {
+            let unchanged =
+                (!was_restarted).then(|| "The node already runs this binary, so it was not restarted.\n".into());
+            let more =
+                [unchanged, takeover.map(Takeover::commit), left.map(|user| options.takeover_hint(&user) + "\n")];
             Ok(installation_summary(&load()?, token.as_ref(), &more.into_iter().flatten().collect::<String>()))
         }
         Err(error) => {
@@ -157,6 +182,19 @@ pub(super) fn install(
             Err(error.context("the installation failed, and all changes were reverted"))
         }
     }
+}
+
+/// Returns whether the service already runs this binary, belongs to the site of `token`, and is connected to `peer`.
+fn is_running_as_requested(config: &Config, token: Option<&Token>, peer: Option<SocketAddr>) -> bool {
+    let pid = command_output("systemctl", &["show", "--property=MainPID", "--value", SERVICE_UNIT]).unwrap_or_default();
+    let is_as_requested = |status: Status| {
+        let is_connected = |peer: SocketAddr| {
+            status.site.nodes.iter().any(|node| node.state == "alive" && node.address == peer.to_string())
+        };
+        token.is_none_or(|token| status.site.id == token.site_id().to_string()) && peer.is_none_or(is_connected)
+    };
+    files::is_this_binary(&Path::new("/proc").join(format!("{}/exe", pid.trim())))
+        && request(&config.socket, "GET", "/-/api/status").is_ok_and(is_as_requested)
 }
 
 /// Decides whether the service takes over a user's node. Returns the node to take over, if any. If a node was found but
@@ -251,7 +289,7 @@ fn installation_summary(loaded: &LoadedConfig, token: Option<&Token>, more: &str
     )
 }
 
-/// Removes everything that [`install`] created. With `commit`, the configuration, the identity, the cache and the
+/// Removes everything that [`install`] created. With `keep`, the configuration, the identity, the cache and the
 /// service account remain for a later installation.
 pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String> {
     machine::check_root()?;
@@ -262,11 +300,9 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
         bail!("imirror is not installed on this machine");
     }
     disable_service()?;
-    for path in files::files_to_install(command)?
-        .into_iter()
-        .map(|(path, _)| path)
-        .filter(|path| !keep || !path.starts_with(SERVICE_DIRS[0]))
-    {
+    let installed = files::files_to_install(command)?.into_iter().map(|(path, _)| path);
+    let installed = installed.chain(binaries_in(Path::new(OTHER_BINARIES)).into_values());
+    for path in installed.filter(|path| !keep || !path.starts_with(SERVICE_DIRS[0])) {
         files::remove(&path).with_context(|| format!("cannot remove {}", path.display()))?;
     }
     run_tool("systemctl", &["daemon-reload"])?;

@@ -145,7 +145,7 @@ fn search_form(name: &str) -> Markup {
 }
 
 /// Renders `/-/clients`, the client setup instructions. `address` is the address by which the user reached this node.
-pub(super) fn clients_page(status: &Status, address: &str) -> Markup {
+pub(super) fn clients_page(status: &Status, address: &str, checked_command: &str) -> Markup {
     let mut out = page_header(&status.node.name, "Set up a client", Page::Clients);
     push(
         &mut out,
@@ -162,7 +162,7 @@ pub(super) fn clients_page(status: &Status, address: &str) -> Markup {
             command_block(&text(&format!(
                 "/usr/lib/apt/apt-helper download-file http://{address}/-/setup /tmp/setup && sudo sh /tmp/setup"
             ))),
-            command_block(&text(&setup::checked_command(address)))
+            command_block(&text(checked_command))
         ),
     );
     for client in family::clients() {

@@ -126,7 +126,7 @@ fn nothing_that_came_from_outside_is_markup_and_nothing_is_loaded_from_elsewhere
         let found = Ok(Explanation { name: evil.into(), found, more: 1 });
         [
             rendered(&status, &health),
-            clients_page(&status, evil),
+            clients_page(&status, evil, evil),
             explanation_page(&status, evil, &found, NOW),
             explanation_page(&status, evil, &Err(Fault::bad_request(evil)), NOW),
         ]
@@ -172,7 +172,7 @@ fn the_recipes_are_for_the_node_as_the_reader_reached_it() {
     let mut status = Status::example();
     let discovered = Repo { name: "http://example.org/debian/".into(), ..status.repos[0].clone() };
     status.repos.push(discovered);
-    let page = clients_page(&status, "lab1.example.org:3142");
+    let page = clients_page(&status, "lab1.example.org:3142", "");
     assert!(!page.contains("3142/http:"), "{page}");
     for text in [
         "<code>curl -fsS --connect-timeout 5 http://lab1.example.org:3142/-/setup | sudo sh</code>",
@@ -183,7 +183,7 @@ fn the_recipes_are_for_the_node_as_the_reader_reached_it() {
     ] {
         assert!(page.contains(text), "{text} is not in\n{page}");
     }
-    for client in family::clients() {
+    for client in family::clients_page() {
         assert!(page.contains(&text(client.title)));
     }
 }

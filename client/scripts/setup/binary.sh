@@ -1,0 +1,162 @@
+
+# === The imirror binary, which follows the site and runs the local proxy. Package managers work without it.
+#
+# A node inserts IMIRROR_BINARIES after the first line of this script. It has one `SHA256 MACHINE` line for each binary
+# that the node serves, so verifying the script verifies the binary too.
+
+BINARY=$HERE/imirror
+
+# A download is cut off at this size, so that an impostor cannot fill the disk.
+MAX_BINARY_BYTES=536870912
+
+# Finds a binary that runs on this machine: the package's, the one given with --binary, a download, or the installed one.
+# Reads $package, $given_binary and $may_download. Sets $binary to its path. If there is none, sets $no_binary to the
+# reason.
+provide_binary() {
+  binary='' no_binary='' is_update_expected=''
+  if [ -n "$package" ]; then
+    try_binary "$root$package/imirror"
+    return 0
+  fi
+  if [ -n "$given_binary" ]; then
+    copy_binary
+  elif [ -n "$undo" ] || [ "$action" = status ]; then
+    [ ! -e "$root$BINARY" ] || try_binary "$root$BINARY"
+    [ -n "$binary" ] || [ -z "$undo" ] || download_binary "${IMIRROR_SOURCE:-}"
+  else
+    download_binary "$sources"
+  fi
+  if [ -z "$binary" ] && [ -e "$root$BINARY" ]; then
+    no_new_binary=$no_binary
+    try_binary "$root$BINARY"
+    [ -z "$binary" ] || [ -z "$is_update_expected" ] || warn "the installed imirror binary was kept: $no_new_binary"
+    [ -n "$binary" ] || no_binary=${no_new_binary:-$no_binary}
+  fi
+  [ -n "$binary" ] || no_binary=${no_binary:-$BINARY is not installed}
+}
+
+# Uses the file given with --binary, unless the installed binary is identical.
+# Reads $given_binary. Sets $binary or $no_binary.
+copy_binary() {
+  is_update_expected=yes
+  if [ -x "$root$BINARY" ] && [ "$(sha256 "$given_binary")" = "$(sha256 "$root$BINARY")" ]; then
+    try_binary "$root$BINARY"
+  elif create_download; then
+    if cat "$given_binary" 2>/dev/null >"$download"; then
+      try_binary "$download"
+    else
+      no_binary="cannot copy $given_binary to ${download%/*}; check the free disk space"
+    fi
+  fi
+}
+
+# Downloads the binary from the first node that has it, unless the installed binary is identical.
+# Reads $may_download. Sets $binary or $no_binary.
+download_binary() { # "NODE…"
+  machine=$(uname -m)
+  expected=$(say "${IMIRROR_BINARIES:-}" | sed -n "s/ $machine\$//p")
+  if [ -z "$may_download" ]; then
+    no_binary='--no-binary was given'
+  elif [ -z "$expected" ]; then
+    no_binary="the node has no binary for $machine. Copy imirror-$machine from the release to /usr/lib/imirror/ on the node"
+  elif ! command -v sha256sum >/dev/null; then
+    no_binary='sha256sum is needed to verify the download, and is not installed'
+  elif [ -x "$root$BINARY" ] && [ "$(sha256 "$root$BINARY")" = "$expected" ]; then
+    try_binary "$root$BINARY"
+  elif create_download; then
+    is_update_expected=yes no_binary='no node responds, or neither curl nor wget is installed'
+    for source in $1; do
+      is_node "$source" || continue
+      url=http://$source/-/program/imirror-$machine
+      if ! get 600 "$url" | head -c $MAX_BINARY_BYTES 2>/dev/null >"$download"; then
+        no_binary="cannot write to ${download%/*}; check the free disk space"
+      elif [ "$(sha256 "$download")" != "$expected" ]; then
+        no_binary="$url is incomplete or does not match the checksum in this script. Download the script again"
+      else
+        try_binary "$download"
+        break
+      fi
+    done
+  fi
+}
+
+# Prints the SHA-256 of FILE.
+sha256() { # FILE
+  sha256sum <"$1" | cut -d ' ' -f 1
+} 2>/dev/null
+
+# Creates an empty executable file for a new binary. The file is on the file system where the binary will be installed,
+# because temporary directories are often small or mounted noexec. A dry run prefers $work.
+# Sets $download, which the exit trap deletes. Sets $no_binary on failure.
+create_download() {
+  directory=$root$HERE
+  while [ -n "$directory" ] && [ ! -d "$directory" ]; do directory=${directory%/*}; done
+  # The lock protects the fixed name, under which the next run removes a file that a killed run has left.
+  download=$directory/.imirror.download${dry_run:+.$$}
+  if [ -n "$dry_run" ] && create_executable "$work/imirror" && [ -x "$work/imirror" ]; then download=$work/imirror; fi
+  create_executable "$download" && return 0
+  download='' no_binary="cannot write to ${directory:-/}"
+  return 1
+}
+
+# Replaces PATH with an empty executable file.
+create_executable() { # PATH
+  rm -f "$1" && true >"$1" && chmod 755 "$1"
+} 2>/dev/null
+
+# Tests whether FILE runs and has the client's subcommands.
+# Sets $binary to FILE, or $no_binary to the reason.
+try_binary() { # FILE
+  complaint=$(run_in_target "$1" --version 2>&1 </dev/null)
+  case $?:$complaint in
+    '0:imirror '*)
+      if "$1" client --help >/dev/null 2>&1 </dev/null; then
+        binary=$1 no_binary=''
+      else
+        no_binary="$complaint is too old to run on a client"
+      fi
+      ;;
+    *GLIBC_*) no_binary='it needs a newer C library than this system has. Binaries built by deploy/release need only glibc 2.17' ;;
+    126:*ermission*) no_binary="${1%/*} does not allow programs to run; it may be mounted noexec" ;;
+    127:*) no_binary='it needs the GNU C library, and this system has another one, such as musl, or another architecture' ;;
+    *) no_binary="it is damaged or was built for another architecture than $(uname -m)" ;;
+  esac
+} 2>/dev/null
+
+# Runs a program in the system that is being set up. An image under --root may have another C library or architecture.
+run_in_target() { # FILE ARGUMENT…
+  case $1 in
+    "$root"/*)
+      if [ -n "$root" ] && [ -e "$root/usr/bin/env" ] && [ "$(id -u)" = 0 ]; then
+        target_program=${1#"$root"}
+        shift
+        set -- env "PATH=$PATH:/usr/sbin:/sbin" chroot "$root" "$target_program" "$@"
+      fi
+      ;;
+  esac
+  "$@"
+}
+
+# Stages the new binary, or keeps the installed one.
+# Reads $package, $binary and $download.
+stage_binary() {
+  if [ -n "$package" ]; then
+    write_link "$BINARY" "$package/imirror"
+  elif [ -n "$binary" ] && [ "$binary" = "$download" ]; then
+    list_file "$BINARY"
+    change "$root$BINARY"
+    say "$download" >"$work/$number.source" || no_room
+    [ -e "$root$BINARY" ] || record_addition "binary $BINARY"
+  elif [ -e "$root$BINARY" ]; then
+    list_file "$BINARY"
+  fi
+}
+
+# Explains what this machine lacks if no binary runs, and how to get one.
+# Reads $binary, $no_binary and $may_download.
+describe_binary() {
+  [ -z "$binary" ] && [ -n "$may_download" ] || return 0
+  warn "the imirror binary cannot be used on this machine: $no_binary."
+  say "Without the binary, package managers use a fixed list of nodes, and container tools, pip and Flatpak cannot be set up.
+Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE." >&2
+}

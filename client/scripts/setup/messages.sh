@@ -1,0 +1,125 @@
+
+# === Messages. Results are collected in files and printed at the end, so that a rollback never follows a report of
+# success.
+
+# Prints an error and exits. The exit trap restores all files.
+# Sets $failure.
+fail() { # MESSAGE [STATUS]
+  failure=$1
+  printf 'imirror: %s\n' "$1" >&2
+  exit "${2:-$EXIT_FAILED}"
+}
+
+# Prints a warning at once.
+warn() { # MESSAGE
+  printf 'imirror: warning: %s\n' "$1" >&2
+  say "$1" >>"$work/warnings"
+}
+
+# Prints a line without interpreting backslashes, as `echo` does in some shells.
+say() { # TEXT
+  printf '%s\n' "$1"
+}
+
+# Queues a message to be printed before the final summary.
+tell() { # TEXT
+  say "$1" >>"$work/messages"
+}
+
+# Reports, once, something that the script has skipped. Credentials are removed from URLs.
+leave() { # "SUBJECT: REASON" [HEADING]
+  skipped=$(say "${2:-Not cached}: $1" | sed 's,://[^/@ ]*@,://,g')
+  grep -qxF -e "$skipped" "$work/messages" || tell "$skipped"
+}
+
+# Reports a change that cannot be reverted, and marks the undo as incomplete.
+# Clears $is_reverted.
+lose() { # "FILE: REASON"
+  is_reverted=''
+  leave "$1" 'Not reverted'
+}
+
+# Queues a message to be printed after the final summary.
+note() { # TEXT
+  say "$1" >>"$work/notes"
+}
+
+# Records that a node has served this repository during the test.
+# Reads $family. Appends to $ready.
+ready() { # NAME
+  case ", $ready, " in *", $1, "*) return 0 ;; esac
+  ready="${ready:+$ready, }$1"
+  say "$family: $1" >>"$work/cached"
+}
+
+# Records something that the setup adds to the machine, such as "package NAME", so that the summary names it.
+record_addition() { # TEXT
+  say "$1" >>"$work/added"
+}
+
+# Records that PATH has changed, or would change in a dry run. Staged changes are recorded automatically.
+# Sets $is_changed.
+record_change() { # PATH
+  is_changed=yes
+  say "${1#"$root"}" >>"$work/changed"
+}
+
+# Prints the words as a comma-separated list.
+names() { # "WORD…"
+  say "$1" | sed 's/ /, /g'
+}
+
+# Prints the collected messages and then a summary, which depends on whether anything changed.
+# Reads $is_changed.
+finish() { # UNCHANGED CHANGED
+  cat "$work/messages"
+  if [ -n "$dry_run" ]; then sed 's/^/Would add: /' "$work/added"; else sed 's/^/Added: /' "$work/added"; fi
+  if [ -z "$is_changed" ]; then
+    say "$1"
+  elif [ "$action" = check ]; then
+    sed 's/^/Would change: /' "$work/changed"
+  elif [ -n "$dry_run" ]; then
+    say 'Dry run: nothing was changed.'
+  else
+    say "$2"
+  fi
+}
+
+# --- The result for --json. docs/clients.md describes the fields.
+
+# Prints the result as one line of JSON.
+# Reads $is_changed, $failure, $alive, $nodes, $is_following and $binary.
+print_json() { # EXIT_CODE
+  printf '{"exit_code":%s,"error":%s,"changed":%s,"dry_run":%s' \
+    "$1" "$(json_string "$failure")" "$(json_boolean "$is_changed")" "$(json_boolean "$dry_run")"
+  printf ',"node":%s,"nodes":%s,"follows_site":%s,"has_binary":%s' "$(json_string "$alive")" \
+    "$(say "$nodes" | tr ' ' '\n' | json_array)" "$(json_boolean "$is_following")" "$(json_boolean "$binary")"
+  printf ',"files":%s' "$(collected changed | json_array)"
+  for list in added cached warnings; do printf ',"%s":%s' $list "$(collected $list | json_array)"; done
+  printf ',"not_cached":%s}\n' "$(collected messages | sed -n 's/^Not cached: //p' | json_array)"
+}
+
+# Prints one of the lists in $work, which does not exist yet after a usage error.
+collected() { # NAME
+  [ -z "$work" ] || cat "$work/$1" 2>/dev/null
+}
+
+# Prints `true` unless VALUE is empty.
+json_boolean() { # VALUE
+  if [ -n "$1" ]; then say true; else say false; fi
+}
+
+# Prints TEXT as a string, or `null` if it is empty.
+json_string() { # TEXT
+  if [ -n "$1" ]; then printf '%s' "$1" | tr '\n' ' ' | json_quote; else say null; fi
+}
+
+# Prints the lines of the input as an array of strings.
+json_array() {
+  printf '[%s]' "$(sed '/^$/d' | json_quote | sed '$!s/$/,/' | tr -d '\n')"
+}
+
+# Quotes each line of the input. Other bytes than printable ASCII become `?`, because they may not be valid UTF-8.
+json_quote() {
+  tr -c ' -~\n' '?' | sed -e 's/[\\"]/\\&/g' -e 's/.*/"&"/'
+}

@@ -1,0 +1,173 @@
+
+# === Options. The nodes come from the first of these sources that names any: the command line, the variables that a
+# node puts in front of the script, the configuration file of the imirror-client package, and the installed setup.
+
+# Prints the help text.
+usage() {
+  cat <<END
+Configures this machine's package managers to try an IntelligentMirror node first and to fall back to upstream.
+
+Actions (default: set up this machine, or update its setup):
+  --status          show which node is used, and which repositories and tools are cached
+  --check           change nothing; fail if no node responds or if a run would change something
+  --dry-run         only show what would change
+  --undo            delete this script's files and revert its edits; installed packages stay
+
+Nodes (default: the site of the node that served this script, or the installed settings):
+  --site HOST:PORT  follow the site that this node belongs to; repeat the option to name more of its nodes
+  --site-key KEY    accept only the site with this key, which \`imirror site show\` prints
+  --node HOST:PORT  use exactly this node; repeat the option to list several nodes in order of preference
+  --force           replace nodes that respond even if none of the new nodes does
+
+Other options:
+  --family NAME     set up only this package manager or tool, one of$FAMILIES
+  --base ID=URL     dnf, zypper: use this base URL for a repository that has only a mirror list
+  --root DIRECTORY  set up the system under this directory, such as a mounted image
+  --binary FILE     install this imirror binary instead of downloading one
+  --no-binary       do not download the imirror binary
+  --no-install      do not install packages
+  --json            print the result as JSON on standard output, and all messages on standard error
+  --help            show this help
+
+Exit codes: 0 success, 1 failure with nothing changed, 2 wrong usage, 3 no node responds, 4 --undo is incomplete,
+5 --check found something to change.
+END
+}
+
+# Parses the command line.
+# Sets $root, $action, $undo, $dry_run, $families, $bases, $json, $is_forced, $may_install, $may_download, $given_binary,
+# $fixed_nodes, $site_nodes, $site_key and $is_served.
+read_options() { # ARGUMENT…
+  root='' action=setup undo='' dry_run='' families='' bases='' is_forced='' may_install=yes may_download=yes
+  given_binary='' fixed_nodes='' site_nodes='' site_key='' is_served=''
+  # Look for --json first, so that a usage error is reported in JSON too.
+  if is_listed --json "$*"; then
+    exec 8>&1 >&2
+    json=yes
+  fi
+  while [ $# -gt 0 ]; do
+    case $1 in
+      --check | --status)
+        [ "$action" = setup ] || [ "$action" = "${1#--}" ] || wrong_usage '--check and --status cannot be combined.'
+        action=${1#--} dry_run=yes may_install=''
+        ;;
+      --undo) undo=yes ;;
+      --dry-run) dry_run=yes ;;
+      --force) is_forced=yes ;;
+      --no-binary) may_download='' ;;
+      --no-install) may_install='' ;;
+      --json) ;;
+      --node | --site | --site-key | --root | --family | --base | --binary)
+        [ $# -gt 1 ] || wrong_usage "$1 requires a value."
+        set_option "$1" "$2"
+        shift
+        ;;
+      --*=*) set_option "${1%%=*}" "${1#*=}" ;;
+      --help | -h)
+        usage
+        exit 0
+        ;;
+      *) wrong_usage "Unknown option: $1." ;;
+    esac
+    shift
+  done
+  [ "$action" != status ] || [ -z "$undo$fixed_nodes$site_nodes$site_key" ] ||
+    wrong_usage '--status shows the installed setup, so it cannot be combined with --undo, --node or --site.'
+  [ -n "$undo" ] || [ "$action" = status ] || find_default_nodes
+  [ -z "$fixed_nodes" ] || [ -z "$site_nodes$site_key" ] ||
+    wrong_usage '--node sets a fixed list, so it cannot be combined with --site or --site-key.'
+}
+
+# Exits with the status for wrong usage.
+wrong_usage() { # MESSAGE
+  fail "$1 Use --help to list the options." $EXIT_USAGE
+}
+
+# Validates and stores one option. Errors name ORIGIN, which is the option itself by default.
+# Sets $root, $given_binary or $site_key, or appends to $fixed_nodes, $site_nodes, $families or $bases.
+set_option() { # NAME VALUE [ORIGIN]
+  origin="${3:-$1} $2"
+  case $1 in
+    --node) parse_node "$2" && fixed_nodes="${fixed_nodes:+$fixed_nodes }$node" ;;
+    --site) parse_node "$2" && site_nodes="${site_nodes:+$site_nodes }$node" ;;
+    --site-key)
+      case $2 in '' | *[!A-Za-z0-9_-]*) wrong_value "not a site key; \`imirror site show\` on a node prints the key" ;; esac
+      site_key=$2
+      ;;
+    --root)
+      [ -d "$2" ] || wrong_value 'no such directory'
+      root=${2%/}
+      ;;
+    --binary)
+      [ -f "$2" ] || wrong_value 'no such file'
+      given_binary=$2
+      ;;
+    --family)
+      is_listed "$2" "${FAMILIES# }" || wrong_value "expected one of$FAMILIES"
+      is_listed "$2" "$families" || families="$families $2"
+      ;;
+    --base)
+      case $2 in
+        =* | *[[:space:]]*) ;;
+        *=http://?* | *=https://?*) bases="$bases $2" && return ;;
+      esac
+      wrong_value 'expected ID=URL, for example epel=https://mirror.example.org/epel/9/'
+      ;;
+    *) wrong_usage "Unknown option: $1." ;;
+  esac
+}
+
+# Rejects the value of an option.
+# Reads $origin.
+wrong_value() { # REASON
+  fail "$origin: $1" $EXIT_USAGE
+}
+
+# Validates TEXT and converts it to the HOST:PORT form, which is safe to write into any configuration file.
+# Sets $node.
+parse_node() { # TEXT
+  node=${1#http://}
+  node=${node%/}
+  case $node in
+    \[*\]:*) host=${node%:*} port=${node##*:} ;;
+    \[*\]) host=$node port=3142 ;;
+    *:*:*) wrong_value 'put an IPv6 address in brackets, for example [2001:db8::1]:3142' ;;
+    *:*) host=${node%:*} port=${node#*:} ;;
+    *) host=$node port=3142 ;;
+  esac
+  case $host in
+    \[*:*\])
+      characters=${host#?}
+      characters=${characters%?}
+      ;;
+    '' | -* | *:*) characters=' ' ;;
+    *) characters=$host ;;
+  esac
+  case $characters in
+    *[!A-Za-z0-9:._-]*) wrong_value 'not a valid host name; expected HOST:PORT, for example lab1.example.org:3142' ;;
+  esac
+  case $port in
+    '' | 0* | *[!0-9]* | ??????*) port=65536 ;;
+  esac
+  [ "$port" -lt 65536 ] || wrong_value 'not a valid port; expected HOST:PORT, for example lab1.example.org:3142'
+  node=$host:$port
+}
+
+# Finds the nodes if the command line names none. A node puts IMIRROR_SITE and IMIRROR_SITE_KEY in front of the script
+# that it serves. IMIRROR_NODE in the environment is equivalent to --node.
+# Reads $package. Sets $fixed_nodes or $site_nodes, $site_key and $is_served.
+find_default_nodes() {
+  [ -n "$fixed_nodes$site_nodes" ] || for name in ${IMIRROR_NODE:-}; do set_option --node "$name"; done
+  if [ -z "$fixed_nodes$site_nodes" ] && [ -n "${IMIRROR_SITE:-}" ]; then
+    for name in $IMIRROR_SITE; do set_option --site "$name"; done
+    is_served=yes site_key=${site_key:-${IMIRROR_SITE_KEY:-}}
+  fi
+  [ -n "$fixed_nodes$site_nodes" ] || [ -z "$package" ] || read_package_settings
+  [ -n "$fixed_nodes$site_nodes" ] || for name in $(installed_nodes); do
+    if [ -e "$root$HERE/site" ] || [ -n "$site_key" ]; then option=--site; else option=--node; fi
+    set_option $option "$name" "$HERE/nodes:"
+  done
+  [ -z "$fixed_nodes$site_nodes" ] || return 0
+  [ -z "$package" ] || fail "No site is configured. Set \`site\` in $PACKAGE_SETTINGS and run imirror-setup." $EXIT_USAGE
+  fail 'No node was specified. Use --node HOST:PORT or --site HOST:PORT.' $EXIT_USAGE
+}

@@ -1,0 +1,53 @@
+
+# === The imirror-client package. It owns this script, the binary and the hooks, and the setup only links to them.
+
+PACKAGE_DIRECTORY=/usr/lib/imirror-client
+PACKAGE_SCRIPT=/usr/sbin/imirror-setup
+PACKAGE_SETTINGS=/etc/imirror-client.conf
+
+# Detects whether this script belongs to the package. Any other script hands over to the package's script, because it
+# would replace the links to the package's files with copies.
+# Sets $package to the package's directory or to nothing, and $SELF.
+use_package() { # ARGUMENT…
+  package=''
+  if [ -n "${IMIRROR_PACKAGED:-}" ]; then
+    package=$PACKAGE_DIRECTORY SELF=$PACKAGE_SCRIPT
+  elif [ -x $PACKAGE_DIRECTORY/imirror ] && [ -x $PACKAGE_SCRIPT ]; then
+    case " $* " in *' --root / '*) ;; *' --root'[' =']*) return 0 ;; esac
+    export IMIRROR_SITE IMIRROR_SITE_KEY
+    exec $PACKAGE_SCRIPT "$@"
+  fi
+}
+
+# Reads the package's configuration file, which has `KEY = VALUE…` lines. The file is parsed and never executed.
+# Sets $fixed_nodes and $site_nodes, and $site_key and $families unless the command line has set them.
+read_package_settings() {
+  [ -e "$root$PACKAGE_SETTINGS" ] || return 0
+  settings=$(sed -e 's/#.*//' -e 's/=/ /' "$root$PACKAGE_SETTINGS") || fail "cannot read $root$PACKAGE_SETTINGS"
+  given_key=$site_key given_families=$families
+  while read -r key values; do
+    case $key in
+      '') continue ;;
+      site | node) option=--$key ;;
+      family) if [ -z "$given_families" ]; then option=--family; else continue; fi ;;
+      site_key) option=--site-key ;;
+      *) fail "$PACKAGE_SETTINGS: unknown key \`$key\`; expected site, site_key, node or family" $EXIT_USAGE ;;
+    esac
+    for value in $values; do set_option "$option" "$value" "$PACKAGE_SETTINGS: $key ="; done
+  done <<END
+$(say "$settings" | tr '\r",' '   ')
+END
+  site_key=${given_key:-$site_key}
+}
+
+# Prints a program as the setup would install it, or nothing if it is only a part of others. deploy/packages calls this
+# function to create the files in $PACKAGE_DIRECTORY/scripts.
+# Sets $SELF.
+print_packaged_program() { # NAME
+  SELF=$PACKAGE_SCRIPT
+  case $1:$(program "$1") in
+    client.sh:*) ;;
+    *.py:* | *.pl:* | "$1:#!"*) program "$1" ;;
+    *) shell_program "$1" ;;
+  esac
+}

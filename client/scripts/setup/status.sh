@@ -1,0 +1,56 @@
+
+# === --status: stages the setup without applying it, to learn what it would skip, and then tests the installed hooks
+
+# Prints the state of the installed setup. Fails if there is none, or if no node responds.
+# Reads $known_families, $chosen and $binary. Sets $nodes, $alive, $is_following and $family.
+show_status() {
+  nodes=$(installed_nodes | tr '\n' ' ')
+  nodes=${nodes% }
+  [ -n "$known_families" ] || fail 'imirror is not set up on this machine.'
+  provide_binary
+  alive=$(find_installed_node)
+  show_node
+  if [ -n "$binary" ]; then say "Binary: $BINARY ($("$binary" --version))"; else say "Binary: none, because $no_binary"; fi
+  sed -n "s,^[^ ]* $UNITS/\\([^/]*\\)\$,Unit: \\1,p" "$work/known" | sort -u
+  for name in ${families:-$FAMILIES}; do prepare "$name"; done
+  for name in $chosen; do show_family "$name"; done
+  cat "$work/messages"
+  [ -n "$alive" ] || fail 'no node responds, so this machine downloads from upstream' $EXIT_NO_NODE
+}
+
+# Prints which node is used, and why.
+# Reads $alive and $nodes. Sets $is_following.
+show_node() {
+  say "Node: ${alive:-none}"
+  if can_ask_binary; then
+    is_following=yes
+    ask_binary --explain | sed 's/^/  /'
+    return 0
+  fi
+  if [ ! -e "$root$HERE/site" ]; then
+    say "  This machine has a fixed list and uses the first node that responds: $(names "$nodes")"
+    say '  To follow the site instead, run the setup command again without --node.'
+  else
+    say "  The binary does not run, so this machine uses the first of these nodes that responds: $(names "$nodes")"
+  fi
+}
+
+# Reports whether one family is cached.
+# Reads $alive and $known_families. Sets $family, $node, $ready and $why.
+show_family() { # FAMILY
+  family=$1 node=$alive ready='' why='' test=${1}_status
+  command -v "$test" >/dev/null || test=${1}_check
+  if ! is_listed "$family" "$known_families"; then
+    leave "$family: it has not been set up. Run $SELF to set it up"
+  elif [ -n "$root" ]; then
+    tell "$family: set up (not tested under $root)"
+  elif [ -z "$alive" ]; then
+    leave "$family: no node responds"
+  elif ! "$test"; then
+    leave "$family: ${why:-the imirror hook does not work on this machine}. Run $SELF to repair the setup"
+  elif [ -n "$ready" ]; then
+    tell "$family: cached by $alive: $ready"
+  else
+    tell "$family: set up, but no repository was served from the cache during the test"
+  fi
+}

@@ -1,0 +1,108 @@
+//! Tests the exit codes, `--check`, `--json` and `--status`.
+
+use serde_json::{Value, json};
+
+use super::binary::{NodeWithBinary, apt_machine};
+use super::*;
+
+/// A loopback port that refuses connections for as long as the returned socket exists.
+fn dead_node() -> (socket2::Socket, String) {
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    socket.bind(&std::net::SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+    let address = socket.local_addr().unwrap().as_socket().unwrap().to_string();
+    (socket, address)
+}
+
+/// Parses the result of `--json`, which is the whole standard output, and checks its exit code.
+fn result((code, output): (i32, String)) -> Value {
+    let result: Value = serde_json::from_str(output.lines().next().unwrap()).expect(&output);
+    assert_eq!(result["exit_code"], code, "{output}");
+    result
+}
+
+#[test]
+fn check_and_json_report_exactly_what_a_run_changes() {
+    let (node, machine) = (NodeWithBinary::working(), apt_machine());
+    let run = |flags: &str| result(node.set_up(&machine, &format!("--json {flags}")));
+    let outcome = |result: &Value| (result["exit_code"].as_i64().unwrap(), result["changed"].as_bool().unwrap());
+    let before = machine.all();
+    let checked = run("--check");
+    assert!(outcome(&checked) == (5, true) && machine.all() == before, "{checked}");
+    let first = run("");
+    assert_eq!(
+        (outcome(&first), &first["follows_site"], &first["node"]),
+        ((0, true), &json!(true), &json!(node.address))
+    );
+    assert_eq!(first["files"].as_array().unwrap()[1..], checked["files"].as_array().unwrap()[..], "all but the list");
+    assert_eq!((outcome(&run("")), outcome(&run("--check"))), ((0, false), (0, false)));
+    assert_eq!(outcome(&run("--family apt")), (0, false));
+    fs::remove_file(machine.path("etc/apt/apt.conf.d/imirror.conf")).unwrap();
+    let checked = run("--check");
+    assert_eq!((outcome(&checked), &checked["files"]), ((5, true), &json!(["/etc/apt/apt.conf.d/imirror.conf"])));
+    assert_eq!(outcome(&run("--undo --check")), (5, true));
+    assert_eq!((outcome(&run("--undo")), outcome(&run("--undo"))), ((0, true), (0, false)));
+    let wrong = run("--node a\"b\\");
+    assert!(
+        outcome(&wrong) == (2, false) && wrong["error"].as_str().unwrap().starts_with("--node a\"b\\: "),
+        "{wrong}"
+    );
+}
+
+#[test]
+fn family_whose_test_fails_is_no_change_in_later_runs() {
+    let (node, machine) = (NodeWithBinary::working(), apt_machine());
+    machine.write("etc/pacman.conf", b"[core]\n");
+    let fails = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up -; }\n{ main \"$@\"; }\n";
+    let script = node.script.replace("\n{ main \"$@\"; }\n", fails);
+    let changed = |flags| result(machine.run_script(&script, &["sh"], flags))["changed"].clone();
+    assert_eq!([changed("--json"), changed("--json"), changed("--json --check")], [true, false, false]);
+    assert!(!machine.path("usr/local/bin").exists());
+}
+
+#[test]
+fn dead_node_does_not_replace_a_working_list() {
+    let (node, (_socket, dead), machine) = (node(), dead_node(), apt_machine());
+    assert_eq!(machine.sh(&format!("--node {node}")).0, 0);
+    let before = machine.all();
+    let (code, output) = machine.sh(&format!("--node {dead}"));
+    assert!(code == 3 && output.contains("add --force") && machine.all() == before, "{output}");
+    assert_eq!(machine.sh(&format!("--node {dead} --force")).0, 0);
+    assert_eq!(machine.read("usr/local/lib/imirror/nodes").trim(), dead);
+    assert_eq!((machine.sh("--check").0, machine.sh("--status").0, machine.sh("").0), (3, 3, 0));
+}
+
+#[test]
+fn undo_succeeds_on_a_machine_without_python() {
+    let machine = apt_machine();
+    machine.put_program("python3", "#!/bin/sh\necho 'python3: not found' >&2; exit 127\n");
+    assert_eq!(machine.with_its_programs(&format!("--node {}", node())).0, 0);
+    assert_eq!(machine.with_its_programs("--undo"), (0, "Setup removed.\n".into()));
+}
+
+#[test]
+fn status_names_the_node_the_reason_and_each_family() {
+    let (node, machine) = (NodeWithBinary::working(), apt_machine());
+    assert_eq!(machine.sh("--status"), (1, "imirror: imirror is not set up on this machine.\n".into()));
+    assert_eq!(node.set_up(&machine, "").0, 0);
+    machine.write("etc/pacman.conf", b"[core]\n");
+    let before = machine.all();
+    let (code, output) = machine.sh("--status");
+    let node_line = format!("Node: {}\n  It is the nearest node.\n", node.address);
+    for line in [&*node_line, "(imirror 1.0)", "apt: set up", "Not cached: pacman: it has not been set up"] {
+        assert!(code == 0 && output.contains(line), "{line}: {output}");
+    }
+    assert_eq!(machine.all(), before);
+}
+
+#[test]
+fn output_names_each_added_unit() {
+    let machine = Machine::with(&[
+        ("etc/pacman.conf", b"[core]\n"),
+        ("etc/PackageKit/alpm.d/x", b""),
+        ("usr/lib/systemd/system/packagekit.service", b""),
+    ]);
+    let (_, output) = machine.sh(&format!("--node {}", node()));
+    for line in ["Added: drop-in for packagekit.service\n", "Added: systemd unit imirror-pacman.service\n"] {
+        assert!(output.contains(line), "{output}");
+    }
+}

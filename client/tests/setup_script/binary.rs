@@ -1,0 +1,169 @@
+//! Tests how the script downloads, verifies and installs the binary, and how it pins the site.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use sha2::{Digest, Sha256};
+
+use super::*;
+
+/// Stands in for the binary. The site's key is `right`.
+pub(super) const FAKE_BINARY: &str = r#"#!/bin/sh
+case $* in
+  --version) echo 'imirror 1.0' ;;
+  *--help) ;;
+  'client pin --key=right '* | 'client pin 127'*) echo 'key = right' ;;
+  'client pin '*) echo 'imirror: that node belongs to another site' >&2 && exit 1 ;;
+  'client choose '*--explain) echo 'It is the nearest node.' ;;
+  'client choose '*) cat "${0%/*}/nodes" ;;
+esac
+"#;
+
+const BINARY: &str = "usr/local/lib/imirror/imirror";
+const SITE: &str = "usr/local/lib/imirror/site";
+
+/// A fake node that serves a binary, and the script that it would serve at `/-/setup`.
+pub(super) struct NodeWithBinary {
+    pub(super) address: String,
+    pub(super) script: String,
+    downloads: Arc<AtomicUsize>,
+}
+
+impl NodeWithBinary {
+    /// The script has the checksum of `expected`, and the node serves `served`.
+    pub(super) fn start(expected: &[u8], served: &[u8]) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let machine = String::from_utf8(Command::new("uname").arg("-m").output().unwrap().stdout).unwrap();
+        let checksums = format!("\nIMIRROR_BINARIES='00 vax\n{:x} {}'\n", Sha256::digest(expected), machine.trim());
+        let plain = script().replacen('\n', &checksums, 1);
+        let script = format!("IMIRROR_SITE='{address}'\nIMIRROR_SITE_KEY=right\nIMIRROR_SOURCE='{address}'\n{plain}");
+        let (served, downloads) = (served.to_vec(), Arc::new(AtomicUsize::new(0)));
+        let counter = downloads.clone();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().flatten() {
+                let mut request = [0; 4096];
+                let length = stream.read(&mut request).unwrap_or(0);
+                let body = match String::from_utf8_lossy(&request[..length]).split(' ').nth(1).unwrap_or_default() {
+                    "/-/setup.sh" => plain.as_bytes(),
+                    path if path.starts_with("/-/program/") => {
+                        counter.fetch_add(1, Ordering::SeqCst);
+                        &served[..]
+                    }
+                    _ => b"FindProxyForURL",
+                };
+                let _ =
+                    write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
+                let _ = stream.write_all(body);
+            }
+        });
+        Self { address, script, downloads }
+    }
+
+    pub(super) fn working() -> Self {
+        Self::start(FAKE_BINARY.as_bytes(), FAKE_BINARY.as_bytes())
+    }
+
+    pub(super) fn set_up(&self, machine: &Machine, flags: &str) -> (i32, String) {
+        machine.run_script(&self.script, &["sh"], flags)
+    }
+}
+
+pub(super) fn apt_machine() -> Machine {
+    Machine::with(&[("etc/apt/apt.conf.d/x", b"")])
+}
+
+#[test]
+fn binary_is_downloaded_once_repaired_and_removed_in_every_shell() {
+    for shell in SHELLS {
+        let (node, machine) = (NodeWithBinary::working(), apt_machine());
+        let run = |flags| machine.run_script(&node.script, shell, flags);
+        let before = machine.all();
+        let (code, output) = run("");
+        assert!(code == 0 && output.contains("Added: binary /usr/local/lib/imirror/imirror"), "{shell:?}: {output}");
+        assert_eq!((&*machine.read(BINARY), &*machine.read(SITE)), (FAKE_BINARY, "key = right\n"));
+        let after = machine.all();
+        let (code, output) = run("");
+        assert!(code == 0 && output.contains("already set up") && machine.all() == after, "{shell:?}: {output}");
+        assert_eq!(node.downloads.load(Ordering::SeqCst), 1);
+        // The installed copy of the script has the checksum too, and needs no arguments.
+        machine.write(BINARY, &FAKE_BINARY.as_bytes()[..40]);
+        let (code, output) = machine.run_script(&machine.read("usr/local/sbin/imirror-setup"), shell, "");
+        assert!(code == 0 && machine.all() == after, "{shell:?}: {output}");
+        machine.write("var/lib/imirror-client/state.json", b"{}");
+        assert_eq!(run("--undo").0, 0);
+        fs::remove_dir(machine.path("var/lib")).and_then(|()| fs::remove_dir(machine.path("var"))).unwrap();
+        assert_eq!(machine.all(), before, "{shell:?}");
+    }
+}
+
+#[test]
+fn unusable_binary_leaves_a_fixed_list_and_an_explanation() {
+    let working = FAKE_BINARY.as_bytes();
+    let old_c_library = b"#!/bin/sh\necho \"libc.so.6: version \\`GLIBC_2.34' not found\" >&2; exit 1\n";
+    let other_c_library = b"#!/lib/no-such-loader\n";
+    let other_architecture = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0\x02\0\x4b\0(\n";
+    let old_version = b"#!/bin/sh\n[ $1 = --version ] && echo imirror 0.1\n";
+    let cases: [(&[u8], &[u8], &str); 7] = [
+        (working, &working[..40], "is incomplete or does not match the checksum"),
+        (working, b"#!/bin/sh\nrm \"$0\"; echo imirror 1.0\n", "is incomplete or does not match the checksum"),
+        (b"", b"", "it is damaged"),
+        (old_c_library, old_c_library, "needs a newer C library"),
+        (other_c_library, other_c_library, "such as musl"),
+        (other_architecture, other_architecture, "built for another architecture"),
+        (old_version, old_version, "imirror 0.1 is too old"),
+    ];
+    let without_binary = |node: &NodeWithBinary, script: &str, reason: &str| {
+        let machine = apt_machine();
+        let (code, output) = machine.run_script(script, &["sh"], "");
+        assert!(code == 0 && output.contains(reason) && output.contains("--binary FILE"), "{reason}: {output}");
+        assert_eq!(machine.read("usr/local/lib/imirror/nodes").trim(), node.address);
+        let is_left =
+            |path: &PathBuf| path.ends_with(BINARY) || path.ends_with(SITE) || path.ends_with(".imirror.download");
+        assert!(machine.path("etc/apt/apt.conf.d/imirror.conf").exists() && !machine.all().keys().any(is_left));
+    };
+    for (expected, served, reason) in cases {
+        let node = NodeWithBinary::start(expected, served);
+        without_binary(&node, &node.script, reason);
+    }
+    let node = NodeWithBinary::working();
+    without_binary(&node, &node.script.replace("machine=$(uname -m)", "machine=riscv64"), "no binary for riscv64");
+}
+
+#[test]
+fn failed_upgrade_keeps_the_installed_binary() {
+    let machine = apt_machine();
+    assert_eq!(NodeWithBinary::working().set_up(&machine, "").0, 0);
+    let (code, output) = NodeWithBinary::start(b"newer", b"new").set_up(&machine, "");
+    assert!(code == 0 && output.contains("the installed imirror binary was kept"), "{output}");
+    assert_eq!((&*machine.read(BINARY), &*machine.read(SITE)), (FAKE_BINARY, "key = right\n"));
+}
+
+#[test]
+fn wrong_site_key_changes_nothing_and_fixed_nodes_remove_the_pin() {
+    let (node, machine) = (NodeWithBinary::working(), apt_machine());
+    let before = machine.all();
+    let (code, output) = node.set_up(&machine, "--site-key wrong");
+    assert!(code == 1 && output.contains("belongs to another site") && machine.all() == before, "{output}");
+    assert_eq!(node.set_up(&machine, "").0, 0);
+    // A run without a key must not trust whichever site has the address now.
+    machine.write(SITE, b"key = earlier\n");
+    assert_eq!(node.set_up(&machine, &format!("--site {}", node.address)).0, 0);
+    assert_eq!(machine.read(SITE), "key = earlier\n");
+    assert_eq!(node.set_up(&machine, &format!("--node {}", node.address)).0, 0);
+    assert!(!machine.path(SITE).exists() && machine.path(BINARY).exists());
+}
+
+/// The test of a family fails, its files are withdrawn, and then the user presses Ctrl-C.
+#[test]
+fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
+    let machine = apt_machine();
+    assert_eq!(NodeWithBinary::working().set_up(&machine, "").0, 0);
+    let before = machine.all();
+    let newer = format!("{FAKE_BINARY}# newer\n");
+    let node = NodeWithBinary::start(newer.as_bytes(), newer.as_bytes());
+    let interrupts = "\ntest_family() { family=$1; give_up -; kill -INT $$; }\n{ main \"$@\"; }\n";
+    let (code, output) = machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupts), &["sh"], "");
+    assert!(code == 1 && output.contains("nothing was changed: the setup was interrupted"), "{output}");
+    assert_eq!(machine.all(), before);
+}

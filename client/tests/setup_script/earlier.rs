@@ -1,0 +1,106 @@
+//! Tests that setups made by earlier versions are reverted.
+
+use super::*;
+
+/// The script as nodes served it when it still edited the package managers' own files.
+const RELEASED: &str = include_str!("../../../tests/fixtures/released.sh");
+
+#[test]
+fn earlier_setup_is_reverted_byte_for_byte() {
+    let node = node();
+    let machine = odd_machine();
+    let before = machine.all();
+    machine.run_script(RELEASED, &["sh"], &format!("--node {node}"));
+    let edited = machine.all();
+    assert_ne!(edited, before);
+    for shell in SHELLS {
+        assert_eq!(machine.run(shell, "--undo").0, 0);
+        assert_eq!(machine.all(), before, "{shell:?}");
+        machine.put_back(&edited);
+    }
+    // Migrate only one package manager.
+    let (code, output) = machine.sh(&format!("--node {node} --family apt"));
+    assert_eq!(code, 0, "{output}");
+    for file in ["etc/apt/sources.list", "etc/apt/apt.conf.d/00proxy", "etc/apt/apt.conf.d/30imirror"] {
+        assert_eq!(machine.all()[&machine.path(file)], before[&machine.path(file)], "{file}");
+    }
+    assert_ne!(machine.all()[&machine.path("etc/pacman.conf")], before[&machine.path("etc/pacman.conf")]);
+    assert_eq!(machine.sh("--undo").0, 0);
+    assert_eq!(machine.all(), before);
+}
+
+/// `apt modernize-sources` rewrites sources without the imirror markers, and keeps the old files as `.bak`.
+#[test]
+fn sources_rewritten_by_apt_get_their_original_urls_back() {
+    let sources = "deb https://one.example.org/debian stable main\ndeb https://pinned.example.org/apt x main\n";
+    let machine = Machine::with(&[
+        ("etc/apt/apt.conf.d/x", b""),
+        ("etc/apt/sources.list", sources.as_bytes()),
+        ("etc/apt/preferences.d/x", b"Package: *\nPin: origin \"pinned.example.org\"\nPin-Priority: 900\n"),
+    ]);
+    let node = node();
+    machine.run_script(RELEASED, &["sh"], &format!("--node {node}"));
+    let edited = machine.read("etc/apt/sources.list");
+    assert!(edited.contains("mirror+file:") && edited.contains("deb http://pinned."), "{edited}");
+    fs::rename(machine.path("etc/apt/sources.list"), machine.path("etc/apt/sources.list.bak")).unwrap();
+    let stanza = |uri: &str| format!("Types: deb\nURIs: {uri}\nSuites: stable\nComponents: main\n\n");
+    let anew = |one: &str, pinned: &str| stanza(one) + &stanza(pinned);
+    let list = "mirror+file:/etc/apt/imirror/one.example.org_debian.list/";
+    machine.write("etc/apt/sources.list.d/main.sources", anew(list, "http://pinned.example.org/apt/").as_bytes());
+    for flags in [format!("--node {node}"), "--undo".into()] {
+        assert_eq!(machine.sh(&flags).0, 0);
+        assert_eq!(
+            machine.read("etc/apt/sources.list.d/main.sources"),
+            anew("https://one.example.org/debian", "https://pinned.example.org/apt/"),
+            "{flags}"
+        );
+        assert_eq!(machine.read("etc/apt/sources.list.bak"), sources);
+    }
+    assert!(!machine.path("etc/apt/sources.list.imirror.orig").exists());
+}
+
+/// zypper drops comments when it rewrites a file. A repository that no longer belongs to its service would be added
+/// twice, which makes zypper fail.
+#[test]
+fn repositories_rewritten_by_zypper_get_their_service_back() {
+    let repository = "[s:oss]\nenabled=1\nbaseurl=https://example.org/43/oss\nservice=s\n";
+    let machine = Machine::with(&[
+        ("etc/os-release", b"VERSION_ID=43\n"),
+        ("etc/apt/apt.conf.d/x", b""),
+        ("etc/zypp/repos.d/s:oss.repo", repository.as_bytes()),
+        ("etc/zypp/services.d/s.service", b"[s]\nenabled=1\nurl=dir:/usr/share/s\n"),
+    ]);
+    machine.run_script(RELEASED, &["sh"], &format!("--node {}", node()));
+    for path in ["etc/zypp/repos.d/s:oss.repo", "etc/zypp/services.d/s.service"] {
+        let kept: String =
+            machine.read(path).lines().filter(|line| !line.starts_with('#')).map(|line| format!("{line}\n")).collect();
+        machine.write(path, kept.replace("enabled=1", "enabled=0").as_bytes());
+    }
+    assert_eq!(machine.sh("--undo").0, 0);
+    assert_eq!(
+        machine.read("etc/zypp/repos.d/s:oss.repo"),
+        "[s:oss]\nenabled=0\nbaseurl=https://example.org/$releasever/oss\nservice=s\n"
+    );
+    assert_eq!(machine.read("etc/zypp/services.d/s.service"), "[s]\nenabled=1\nurl=dir:/usr/share/s\n");
+    assert_eq!(fs::read_dir(machine.path("etc/zypp/services.d")).unwrap().count(), 1, "zypper reads every file there");
+}
+
+#[test]
+fn edits_of_the_first_version_are_reverted() {
+    let old = "[a]\n# imirror begin: `imirror client-config --undo` takes this out\nbaseurl=http://old:3142/HTTPS///example.org/a\n        \
+               https://example.org/a\n# imirror end\n#imirror# baseurl=https://example.org/a\n";
+    let machine = Machine::with(&[
+        ("etc/yum.repos.d/a.repo", old.as_bytes()),
+        ("etc/yum.repos.d/a.repo.imirror.orig", b"[a]\nbaseurl=https://example.org/a\n"),
+        ("etc/apt/apt.conf.d/30imirror", b"// Written by `imirror client-config apt --apply`; --undo takes it away.\n"),
+        ("etc/apt/apt.conf.d/30imirror.imirror.orig", b"theirs\n"),
+        (
+            "etc/apt/imirror-proxy-detect",
+            b"#!/bin/sh\n# Written by `imirror client-config apt --apply`; --undo takes it away.\n",
+        ),
+    ]);
+    assert_eq!(machine.sh("--undo").0, 0);
+    assert_eq!(machine.read("etc/yum.repos.d/a.repo"), "[a]\nbaseurl=https://example.org/a\n");
+    assert_eq!(machine.read("etc/apt/apt.conf.d/30imirror"), "theirs\n");
+    assert_eq!(machine.all().values().filter(|(_, text)| !text.is_empty()).count(), 2);
+}

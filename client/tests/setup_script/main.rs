@@ -1,0 +1,477 @@
+//! Runs the setup script against directories, with `--root`, and against a fake node.
+#![cfg(test)]
+
+mod automation;
+mod binary;
+mod earlier;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use imirror_client::scripts::{PROGRAMS, setup_script as script};
+
+/// The programs that systems call `sh`.
+const SHELLS: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"]];
+
+/// Starts a fake node that has the same mirrors for every list, and returns its address.
+fn node() -> String {
+    const MIRRORS: &str = "http://43.example.org/f/43/x86_64/os/\nhttps://two.example.org/fedora43/\nhttps://evil.example.org/ x\n\
+                           ftp://no.example.org/\nhttps://three.example.org/\nhttps://four.example.org/\n";
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut request = [0; 4096];
+            let length = stream.read(&mut request).unwrap_or(0);
+            let path = String::from_utf8_lossy(&request[..length]).split(' ').nth(1).unwrap_or_default().to_owned();
+            let (status, body) = match path.as_str() {
+                "/-/setup.sh" => ("200 OK", script()),
+                "/-/proxy.pac" => ("200 OK", "function FindProxyForURL(url, host) {}"),
+                path if path.contains("epel-z-10&") => ("200 OK", "https://example.org/epel/10z/x86_64/\n"),
+                path if path.contains("/-/list/") && path.contains("/-/?") => ("200 OK", MIRRORS),
+                path if path.contains("missing") => ("404 Not Found", ""),
+                _ => ("200 OK", "x"),
+            };
+            let length = body.len();
+            let _ = write!(stream, "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}");
+        }
+    });
+    address.to_string()
+}
+
+/// A system in a temporary directory.
+struct Machine(tempfile::TempDir);
+
+impl Machine {
+    fn with(files: &[(&str, &[u8])]) -> Self {
+        let machine = Self(tempfile::tempdir().unwrap());
+        files.iter().for_each(|(path, text)| machine.write(path, text));
+        machine
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        self.0.path().join(path)
+    }
+
+    fn write(&self, path: &str, text: &[u8]) {
+        let path = self.path(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn read(&self, path: &str) -> String {
+        String::from_utf8_lossy(&fs::read(self.path(path)).unwrap()).into_owned()
+    }
+
+    /// Returns the names, permissions and contents of all files.
+    fn all(&self) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+        fn add(dir: &Path, all: &mut BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+            for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+                let kind = fs::symlink_metadata(&path).unwrap();
+                let text = if kind.is_file() { fs::read(&path).unwrap() } else { Vec::new() };
+                all.insert(path.clone(), (kind.permissions().mode(), text));
+                if kind.is_dir() {
+                    add(&path, all);
+                }
+            }
+        }
+        let mut all = BTreeMap::new();
+        add(self.0.path(), &mut all);
+        all
+    }
+
+    /// Recreates the files that [`Self::all`] has returned.
+    fn put_back(&self, all: &BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+        for (path, (mode, text)) in all {
+            const KIND: u32 = 0o170_000;
+            if mode & KIND == 0o040_000 {
+                fs::create_dir_all(path).unwrap();
+            } else {
+                fs::write(path, text).unwrap();
+                fs::set_permissions(path, fs::Permissions::from_mode(mode & 0o7777)).unwrap();
+            }
+        }
+    }
+
+    /// Returns the script's exit code, and its output without the name of the directory.
+    fn run(&self, shell: &[&str], flags: &str) -> (i32, String) {
+        self.run_script(script(), shell, flags)
+    }
+
+    fn run_script(&self, script: &str, shell: &[&str], flags: &str) -> (i32, String) {
+        let mut sh = Command::new(shell[0]);
+        sh.args(&shell[1..]).args(["-s", "--", "--root"]).arg(self.0.path()).args(flags.split_whitespace());
+        let mut running = sh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        running.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+        let ended = running.wait_with_output().unwrap();
+        let output = [ended.stdout, ended.stderr].concat();
+        let output = String::from_utf8_lossy(&output).replace(self.0.path().to_str().unwrap(), "");
+        (ended.status.code().unwrap(), output)
+    }
+
+    fn sh(&self, flags: &str) -> (i32, String) {
+        self.run(&["sh"], flags)
+    }
+
+    fn put_program(&self, name: &str, text: &str) {
+        let path = format!("bin/{name}");
+        self.write(&path, text.as_bytes());
+        fs::set_permissions(self.path(&path), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    /// As [`Self::sh`], with these programs in place of this machine's.
+    fn with_its_programs(&self, flags: &str) -> (i32, String) {
+        let path = format!("PATH={}:/usr/bin:/bin", self.path("bin").display());
+        self.run(&["env", &path, "sh"], flags)
+    }
+}
+
+const ODD_REPO: &[u8] =
+    b"\xef\xbb\xbf[first]\r\nname=caf\xe9\r\nbaseurl = http://one.example.org/$basearch,http://two.example.org/\r\n  \
+    https://three.example.org/\r\nenabled=1\r\n\r\n[first]\r\nbaseurl=\r\n   https://again.example.org/\r\n\
+    [fedora]\nrepo_gpgcheck=0\nmetalink=https://example.org/metalink?repo=f-$releasever&arch=$basearch&protocol=https,http";
+const ODD_SETTINGS: &[u8] =
+    b"Acquire::http { Proxy \"http://old:3142\"; };\nAcquire::http {\n Proxy \"http://old:3142\";\n };\n\
+    Acquire::http { Proxy \"http://old:3142\";\n };\nAcquire::https::Proxy \"DIRECT\";";
+const ODD_SOURCES: &[u8] =
+    b"# \xe9\nTypes: deb\nURIs: https://one.example.org/debian\n http://two.example.org/debian\n# between\n \
+    https://three.example.org/\nSuites: stable\n\ntypes: deb\nuris: https://four.example.org/\nSuites: ./";
+
+fn odd_machine() -> Machine {
+    let machine = Machine::with(&[
+        ("etc/os-release", b"ID=fedora\nVERSION_ID=43\n"),
+        ("etc/NetworkManager/NetworkManager.conf", b""),
+        ("etc/yum.repos.d/odd one.repo", ODD_REPO),
+        ("etc/dnf/dnf.conf", b"[main]\nproxy=http://old:3142"),
+        ("etc/apt/apt.conf.d/30imirror", b"Acquire::http::Proxy \"http://old:3142\";"),
+        ("etc/apt/apt.conf.d/00proxy", ODD_SETTINGS),
+        ("etc/apt/sources.list", b"deb [ arch=amd64  signed-by=/x ] https://one.example.org/a\\b stable main\r\ndeb https://x.example.org ./"),
+        ("etc/apt/sources.list.d/odd.sources", ODD_SOURCES),
+        ("etc/apt/sources.list.d/cloud.sources", b"Types: deb\nURIs: mirror+file:///etc/apt/mirrors/a.list\nSuites: x\n"),
+        ("etc/apt/mirrors/a.list", b"https://example.org/debian"),
+        ("etc/zypp/repos.d/s:oss.repo", b"[s:oss]\nenabled=1\nbaseurl=https://example.org/43/oss?a=b&c=%25\nservice=s\r"),
+        ("etc/zypp/services.d/s.service", b"[s]\nenabled = 1\nurl = dir:/usr/share/s\n"),
+        (
+            "etc/pacman.conf",
+            b"[options]\nInclude = /etc/pacman.d/*.conf\n[core]\nSigLevel = Required\nInclude = /etc/pacman.d/mirrorlist",
+        ),
+        ("etc/pacman.d/more.conf", b"[options]\nColor\n[multilib]\nInclude=/etc/pacman.d/mirrorlist\n"),
+        ("etc/pacman.d/mirrorlist", b"#Server = http://no.example.org/\nServer = https://example.org/$repo/os/$arch\n"),
+        ("etc/apk/repositories", b"/media/cdrom/apks\n@edge https://example.org/alpine/edge/main\nhttp://example.org/x"),
+        ("etc/apk/repositories.d/a.list", b"v3 https://example.org/alpine main # x\nset -default A=https\nndx https://example.org/x.adb"),
+    ]);
+    fs::set_permissions(machine.path("etc/yum.repos.d/odd one.repo"), fs::Permissions::from_mode(0o440)).unwrap();
+    machine
+}
+
+/// Returns the files that the setup does not own.
+fn others(machine: &Machine) -> BTreeMap<PathBuf, (u32, Vec<u8>)> {
+    let is_ours = |text: &[u8]| String::from_utf8_lossy(text).contains("Written by imirror");
+    let dir = machine.path("usr/local/lib/imirror");
+    machine
+        .all()
+        .into_iter()
+        .filter(|(path, (_, text))| !path.starts_with(&dir) && !text.is_empty() && !is_ours(text))
+        .collect()
+}
+
+#[test]
+fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
+    let node = node();
+    let mut expected = None;
+    for shell in SHELLS {
+        let machine = odd_machine();
+        let (before, theirs) = (machine.all(), others(&machine));
+        let set_up = format!("--node {node}");
+        let (code, output) = machine.run(shell, &format!("{set_up} --dry-run"));
+        assert!(
+            code == 0 && output.contains("\n+++ /etc/apt/apt.conf.d/imirror.conf") && machine.all() == before,
+            "{shell:?}: {output}"
+        );
+        let (code, output) = machine.run(shell, &set_up);
+        assert!(
+            code == 0 && output.contains("To undo it, run /usr/local/sbin/imirror-setup --undo"),
+            "{shell:?}: {output}"
+        );
+        assert_eq!(others(&machine), theirs, "{shell:?}");
+        assert_eq!(machine.read("usr/local/lib/imirror/nodes"), format!("{node}\n"));
+        let after = machine.all();
+        let (code, output) = machine.run(shell, &set_up);
+        assert!(code == 0 && output.contains("already set up") && machine.all() == after, "{shell:?}: {output}");
+        let texts: Vec<_> = after.into_values().collect();
+        assert_eq!(*expected.get_or_insert_with(|| texts.clone()), texts, "{shell:?}");
+        // The copy on the client needs no node, and nothing else.
+        let script = machine.path("usr/local/sbin/imirror-setup");
+        let mut undo = Command::new(shell[0]);
+        undo.args(&shell[1..]).arg(script).arg("--undo").arg("--root").arg(machine.0.path());
+        assert!(undo.output().unwrap().status.success());
+        assert_eq!(machine.all(), before, "{shell:?}");
+    }
+}
+
+#[test]
+fn error_during_commit_restores_everything() {
+    let machine = odd_machine();
+    // The last file that takes its place.
+    let mv = "#!/bin/sh\ncase $* in *usr/local/sbin/imirror-setup) echo 'mv: busy' >&2; exit 1 ;; esac\nexec /bin/mv \"$@\"\n";
+    machine.put_program("mv", mv);
+    let before = machine.all();
+    let (code, output) = machine.with_its_programs(&format!("--node {}", node()));
+    assert!(
+        code == 1 && output.contains("nothing was changed: cannot change /usr/local/sbin/imirror-setup: mv: busy"),
+        "{output}"
+    );
+    assert_eq!(machine.all(), before);
+}
+
+/// The signal arrives just after a step, and again at each step of the rollback.
+#[test]
+fn ctrl_c_after_any_step_leaves_all_or_nothing() {
+    let (node, machine) = (node(), Machine::with(&[("etc/apt/apt.conf.d/x", b"")]));
+    let counter = tempfile::NamedTempFile::new().unwrap();
+    for step in ["mkdir", "mv", "rm"] {
+        let interrupts = format!(
+            "#!/bin/sh\n/bin/{step} \"$@\" || exit\ncase $* in *{}/*) ;; *) exit 0 ;; esac\n\
+             read -r left <{counter}; echo $((left - 1)) >{counter}; [ $left -gt 0 ] || kill -INT $PPID\n",
+            machine.0.path().display(),
+            counter = counter.path().display()
+        );
+        machine.put_program(step, &interrupts);
+    }
+    let before = machine.all();
+    assert_eq!(machine.sh(&format!("--node {node}")).0, 0);
+    let after = machine.all();
+    for steps in 0.. {
+        assert_eq!(machine.sh("--undo").0, 0);
+        fs::write(counter.path(), format!("{steps}\n")).unwrap();
+        let (code, output) = machine.with_its_programs(&format!("--node {node}"));
+        assert!(machine.all() == if code == 0 { &after } else { &before }.clone(), "after {steps} steps: {output}");
+        if code == 0 {
+            assert!(steps > 10, "the signals come");
+            break;
+        }
+    }
+}
+
+/// The second run starts when the first has read the list of files, and has yet to write its own.
+#[test]
+fn two_runs_at_once_wait_for_each_other() {
+    let machine = Machine::with(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
+    let (node, dir) = (node(), tempfile::tempdir().unwrap());
+    let (first, second) = (dir.path().join("first"), dir.path().join("second"));
+    let holds = format!(
+        "#!/bin/sh\n: >{}; until [ -e {} ]; do :; done; exec /bin/sort \"$@\"\n",
+        first.display(),
+        second.display()
+    );
+    machine.put_program("sort", &holds);
+    machine.put_program(
+        "flock",
+        &format!("#!/bin/sh\n[ ! -e {} ] || : >{}; exec /usr/bin/flock \"$@\"\n", first.display(), second.display()),
+    );
+    let before = machine.all();
+    std::thread::scope(|scope| {
+        let apt = scope.spawn(|| machine.with_its_programs(&format!("--node {node} --family apt")));
+        while !first.exists() && !apt.is_finished() {
+            std::thread::yield_now();
+        }
+        assert_eq!(machine.with_its_programs(&format!("--node {node} --family pacman")).0, 0);
+        assert_eq!(apt.join().unwrap().0, 0);
+    });
+    let list = machine.read("usr/local/lib/imirror/files");
+    assert!(list.contains("\napt ") && list.contains("\npacman "), "{list}");
+    assert_eq!(machine.sh("--undo").0, 0);
+    assert_eq!(machine.all(), before);
+}
+
+/// sudo requires a password, or refuses, if another program than the one in its rule comes first in `PATH`.
+#[test]
+fn sudo_rule_that_names_the_real_program_keeps_working() {
+    let machine = Machine::with(&[("etc/pacman.conf", b"[core]\n"), ("etc/apt/apt.conf.d/x", b"")]);
+    machine.put_program("pacman", "");
+    let set_up = format!("--node {}", node());
+    let ours = machine.path("usr/local/bin/pacman");
+    let rules: [(&str, bool); 6] = [
+        ("%wheel ALL=(ALL) ALL", true),
+        ("joe ALL=(root) NOPASSWD: /bin/pacman -Syu", false),
+        ("joe ALL=(root) NOPASSWD: /usr/bin/pacman, /usr/local/bin/pacman", true),
+        ("Cmnd_Alias UPDATE=/usr/bin/pacman", false),
+        ("joe ALL = /usr/bin/", false),
+        (
+            "# joe ALL=/usr/bin/pacman\nDefaults secure_path=\"/usr/local/bin:/usr/bin:/bin\"\njoe ALL=/usr/bin/pacman-key",
+            true,
+        ),
+    ];
+    for (rule, is_set_up) in rules {
+        machine.write("etc/sudoers.d/joe", rule.as_bytes());
+        let (code, output) = machine.sh(&set_up);
+        assert_eq!((code, ours.exists()), (0, is_set_up), "{rule}: {output}");
+        let why =
+            "Not cached: pacman: a sudo rule names /bin/pacman and would block the imirror wrapper. Add /usr/local/";
+        assert_eq!(output.contains(why), !is_set_up, "{rule}: {output}");
+    }
+    // Our program is written even if sudo finds the package manager itself first: it serves everybody else.
+    machine.write("etc/sudoers", b"Defaults secure_path=/bin:/usr/local/bin\njoe ALL=/usr/bin/pacman\n");
+    let (code, output) = machine.sh(&set_up);
+    assert!(code == 0 && ours.exists() && output.contains("pacman when run by sudo: /bin comes before"), "{output}");
+    // An open shell would go on looking for ours.
+    let (code, output) = machine.sh("--undo");
+    assert!(
+        code == 0
+            && !ours.exists()
+            && output.contains("/usr/local/bin/pacman does not exist, run: hash -r\nSetup removed"),
+        "{output}"
+    );
+}
+
+#[test]
+fn transactional_system_is_left_unchanged() {
+    let machine = Machine::with(&[("etc/apt/apt.conf.d/x", b"")]);
+    let mkdir = "#!/bin/sh\ncase $* in */usr/*) echo 'mkdir: Read-only file system' >&2; exit 1 ;; esac\nexec /bin/mkdir \"$@\"\n";
+    machine.put_program("mkdir", mkdir);
+    machine.put_program("transactional-update", "");
+    let before = machine.all();
+    let (code, output) = machine.with_its_programs(&format!("--node {}", node()));
+    assert!(
+        code == 1 && output.contains("Read-only file system; run this in `transactional-update shell`"),
+        "{output}"
+    );
+    assert_eq!(machine.all(), before);
+    // In the shell the folder for our programs is another than later.
+    machine.write("etc/fstab", b"UUID=1 /usr/local btrfs subvol=/@/usr/local 0 0\n");
+    let (code, output) = machine.run(&["env", "TRANSACTIONAL_UPDATE=true", "sh"], &format!("--node {}", node()));
+    assert!(code == 1 && output.contains("run `mount /usr/local` first"), "{output}");
+}
+
+#[test]
+fn truncated_script_changes_nothing() {
+    let machine = odd_machine();
+    let before = machine.all();
+    let node = node();
+    let ends = (1..script().len()).rev().take(24).chain((1..script().len()).step_by(script().len() / 20));
+    for end in ends.filter(|end| script().is_char_boundary(*end) && *end < script().trim_end().len()) {
+        let mut sh = Command::new("sh");
+        sh.args(["-s", "--", "--node", &node, "--root"]).arg(machine.0.path()).stdin(Stdio::piped());
+        let mut running = sh.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let _ = running.stdin.take().unwrap().write_all(&script().as_bytes()[..end]);
+        running.wait().unwrap();
+        assert_eq!(machine.all(), before, "{end}");
+    }
+}
+
+#[test]
+fn wrong_usage_exits_2_with_the_reason() {
+    let machine = Machine::with(&[("etc/yum.repos.d/a.repo", b"[a]\nbaseurl=https://example.org/\n")]);
+    for (flags, why) in [
+        ("", "Use --node HOST:PORT"),
+        ("--node", "--node requires a value"),
+        ("--node 2001:db8::1", "put an IPv6 address in brackets"),
+        ("--node lab1;x", "not a valid host name"),
+        ("--node lab1:0", "not a valid port"),
+        ("--node lab1:65536", "not a valid port"),
+        ("--node $(x):1", "not a valid host name"),
+        ("--node lab1 --family yum", "expected one of"),
+        ("--node lab1 --base a=x", "expected ID=URL"),
+        ("--node lab1 --root /nowhere", "no such directory"),
+        ("--nod lab1", "Unknown option: --nod"),
+    ] {
+        let (code, output) = machine.sh(flags);
+        assert!(code == 2 && output.contains(why), "{flags}: {output}");
+    }
+    let (code, output) = machine.sh("--node lab1 --family pacman");
+    assert!(code == 1 && output.contains("pacman is not installed: /etc/pacman.conf does not exist"), "{output}");
+    assert!(machine.sh("--help").1.contains("--undo"));
+}
+
+/// Programs in three languages have the rule; each is held to the same table. A `query` shows no secret, but may have one; a `list` of mirrors
+/// may reach a node as such, not as a repository.
+#[test]
+fn urls_that_only_their_own_server_may_see() {
+    let sh = ". client/scripts/shared/client.sh
+        while read -r kind url; do
+          if is_private \"$url\" list; then found=private; elif is_private \"$url\"; then found=list; else found=public; fi
+          [ \"$kind\" != query ] || kind=private
+          [ \"$kind\" = \"$found\" ] || echo \"$found: $url\"
+        done <tests/fixtures/private_urls.txt";
+    let perl = r#"open my $file, '<', 'client/scripts/apt/transport.pl' or die; my $program = join '', <$file>;
+        $program =~ s/^main\(\@ARGV\);$//m; eval $program; die $@ if $@;
+        open my $table, '<', 'tests/fixtures/private_urls.txt' or die;
+        while (<$table>) { my ($kind, $url) = /(\S+) (.*)/; print "$kind: $url\n" if is_private($url) xor $kind ne 'public' }"#;
+    let shells = SHELLS.map(|shell| [shell, &["-c", sh]].concat());
+    for program in shells.into_iter().chain([vec!["perl", "-e", perl]]) {
+        let top = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+        let ran = Command::new(program[0]).args(&program[1..]).current_dir(top).output().unwrap();
+        let output = [ran.stdout, ran.stderr].concat();
+        assert!(output.is_empty(), "{}: {}", program[0], String::from_utf8_lossy(&output));
+    }
+}
+
+/// A portal has a page for every request.
+#[test]
+fn what_answers_everything_is_no_node() {
+    let portal = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = portal.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for mut stream in portal.incoming().flatten() {
+            let _ = stream.read(&mut [0; 4096]);
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\nConnection: close\r\n\r\nwelcome");
+        }
+    });
+    let (node, dir) = (node(), tempfile::tempdir().unwrap());
+    fs::write(dir.path().join("nodes"), format!("{address}\n{node}\n")).unwrap();
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/scripts/shared/client.sh");
+    for shell in SHELLS {
+        let lines = ". \"$0\"; HERE=$1; find_node; echo \"$node\"";
+        let ran = Command::new(shell[0]).args(&shell[1..]).args(["-c", lines]).args([&program, dir.path()]).output();
+        assert_eq!(String::from_utf8_lossy(&ran.unwrap().stdout).trim(), node, "{shell:?}");
+    }
+}
+
+#[test]
+fn programs_in_python_pass_their_own_tests() {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/scripts/tools");
+    let ran = Command::new("python3").args(["-B", "test_tools.py"]).current_dir(dir).output().unwrap();
+    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+}
+
+#[test]
+fn foreign_file_at_our_path_is_kept() {
+    let machine = Machine::with(&[("etc/apt/apt.conf.d/imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
+    let before = machine.all();
+    let (code, output) = machine.sh(&format!("--node {}", node()));
+    assert!(code == 1 && output.contains("/etc/apt/apt.conf.d/imirror.conf because somebody else's file"), "{output}");
+    assert_eq!(machine.all(), before);
+}
+
+/// As they lie there. `tests/run` installs these tools.
+#[test]
+fn programs_on_clients_pass_their_linters() {
+    let dir = tempfile::tempdir().unwrap();
+    let head = PROGRAMS[0].1;
+    let all = PROGRAMS.iter();
+    let mut files: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
+    for (name, text) in all.copied().skip(1).chain([("script", script())]) {
+        let (linter, text) = match text.lines().next().unwrap_or_default() {
+            "#!/usr/bin/perl" => ("perl", text.to_owned()),
+            _ if name.ends_with(".py") => ("python", text.to_owned()),
+            first if first.starts_with("#!") => ("sh", text.to_owned()),
+            _ => ("sh", format!("#!/bin/sh\n{head}{text}")),
+        };
+        let path = dir.path().join(name);
+        fs::write(&path, text).unwrap();
+        files.entry(linter).or_default().push(path);
+    }
+    let python = "ruff check --quiet --isolated --select E4,E7,E9,F --ignore F401 \"$@\" &&
+        mypy --no-error-summary --ignore-missing-imports --disallow-untyped-defs --cache-dir=/dev/null \"$@\"";
+    let linters = [("sh", "shellcheck -e SC2034 \"$@\""), ("perl", "perlcritic --quiet \"$@\""), ("python", python)];
+    for (linter, line) in linters {
+        let ran = Command::new("sh").args(["-c", line, "sh"]).args(&files[linter]).output().unwrap();
+        let output = [ran.stdout, ran.stderr].concat();
+        assert!(ran.status.success(), "{linter}: {}", String::from_utf8_lossy(&output));
+    }
+}

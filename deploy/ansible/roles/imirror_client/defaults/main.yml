@@ -1,0 +1,20 @@
+---
+# One or more nodes of the site, each as HOST:PORT. The machine learns the other nodes from them.
+imirror_client_site: []
+
+# The site's public key, which `imirror site show` prints. Without it, the machine trusts the site that responds at the
+# first setup.
+imirror_client_site_key: ""
+
+# The imirror-client package: its name in one of your repositories, or the path or URL of a .deb or .rpm file. If this
+# is empty, the role downloads the setup script from the first node instead.
+imirror_client_package: ""
+
+# The SHA-256 of the setup script, which `imirror site show` prints. It changes whenever the node is upgraded.
+imirror_client_script_sha256: ""
+
+# Whether the role fails if no node responds. Turn this off for laptops and for images that are built elsewhere.
+imirror_client_require_node: true
+
+# `present` or `absent`.
+imirror_client_state: present

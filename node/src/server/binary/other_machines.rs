@@ -1,0 +1,114 @@
+//! Reads the binaries for other architectures from a directory. An administrator can add or replace one while the node
+//! runs, so they are copied into memory instead of being mapped.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::{BinaryInfo, NAME_PREFIX, sha256_hex};
+
+/// Larger files are ignored. The setup script does not download more than this either.
+const MAX_BINARY_BYTES: u64 = 512 << 20;
+
+/// Returns the path of each file named `imirror-MACHINE` in `directory`, by architecture. A directory that is missing
+/// or unreadable has none.
+pub fn binaries_in(directory: &Path) -> BTreeMap<String, PathBuf> {
+    let binary = |entry: fs::DirEntry| {
+        let machine = entry.file_name().to_str()?.strip_prefix(NAME_PREFIX)?.to_owned();
+        // The name becomes part of a shell script. The rule also excludes leftovers such as `imirror-aarch64.dpkg-new`.
+        let is_plain = !machine.is_empty() && machine.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        let metadata = fs::metadata(entry.path()).ok()?;
+        (is_plain && metadata.is_file() && metadata.len() <= MAX_BINARY_BYTES).then(|| (machine, entry.path()))
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(binary).collect()
+}
+
+/// A directory of binaries. All methods block on disk reads.
+pub(super) struct BinaryDirectory {
+    path: PathBuf,
+    files: Mutex<BTreeMap<PathBuf, KnownFile>>,
+}
+
+struct KnownFile {
+    /// The length and modification time that the file had when it was read.
+    version: (u64, SystemTime),
+    sha256: String,
+    /// The content, for as long as a download uses it. Concurrent downloads share one copy.
+    content: Weak<Vec<u8>>,
+}
+
+struct SharedContent(Arc<Vec<u8>>);
+
+impl AsRef<[u8]> for SharedContent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl BinaryDirectory {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self { path, files: Mutex::default() }
+    }
+
+    /// Describes each binary that can be read.
+    pub(super) fn describe(&self) -> Vec<BinaryInfo> {
+        let describe = |(machine, path): (String, PathBuf)| {
+            let sha256 = self.with_file(&path, |file| Ok(file.sha256.clone()));
+            let sha256 = sha256.inspect_err(|error| tracing::warn!("cannot read {}: {error}", path.display())).ok()?;
+            Some(BinaryInfo::new(&machine, &sha256))
+        };
+        binaries_in(&self.path).into_iter().filter_map(describe).collect()
+    }
+
+    /// Returns the binary for an architecture, or `None` if there is none.
+    pub(super) fn read(&self, machine: &str) -> io::Result<Option<Bytes>> {
+        let Some(path) = binaries_in(&self.path).remove(machine) else { return Ok(None) };
+        self.with_file(&path, |file| {
+            let content = match file.content.upgrade() {
+                Some(content) => content,
+                None => Arc::new(fs::read(&path)?),
+            };
+            file.content = Arc::downgrade(&content);
+            Ok(Some(Bytes::from_owner(SharedContent(content))))
+        })
+    }
+
+    /// Calls `use_file` with the record of a file, which is renewed first if the file has changed.
+    fn with_file<T>(&self, path: &Path, use_file: impl FnOnce(&mut KnownFile) -> io::Result<T>) -> io::Result<T> {
+        let metadata = fs::metadata(path)?;
+        let version = (metadata.len(), metadata.modified()?);
+        let mut files = self.files.lock();
+        let file = match files.remove(path).filter(|file| file.version == version) {
+            Some(file) => file,
+            None => KnownFile { version, sha256: sha256_hex(&fs::read(path)?), content: Weak::new() },
+        };
+        use_file(files.entry(path.to_owned()).or_insert(file))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_binary_gets_a_new_checksum_and_other_files_are_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["imirror-aarch64", "imirror-aarch64.dpkg-new", "imirror-'$(x)", "imirror-", "README"] {
+            fs::write(dir.path().join(name), "one").unwrap();
+        }
+        let binaries = BinaryDirectory::new(dir.path().into());
+        assert_eq!(binaries.describe(), [BinaryInfo::new("aarch64", &sha256_hex(b"one"))]);
+        let (first, second) = (binaries.read("aarch64").unwrap().unwrap(), binaries.read("aarch64").unwrap().unwrap());
+        assert_eq!(first.as_ptr(), second.as_ptr(), "concurrent downloads share one copy");
+        fs::write(dir.path().join("imirror-aarch64"), "another").unwrap();
+        assert_eq!(binaries.describe(), [BinaryInfo::new("aarch64", &sha256_hex(b"another"))]);
+        assert_eq!(binaries.read("aarch64").unwrap().unwrap(), "another");
+        assert_eq!(binaries.read("../README").unwrap(), None);
+    }
+}

@@ -1,0 +1,135 @@
+//! Tests the `imirror-client` packages and the Ansible role on machines with systemd.
+
+use std::path::Path;
+use std::process::Command;
+
+use imirror_tests::machine::Machine;
+
+use super::{Family, PackageFixture, SYSTEM_SETUP_SCRIPT, build, debian, fedora, run_command, source};
+
+/// Lists every file and unit that a setup can leave behind.
+fn traces(machine: &Machine) -> String {
+    machine.shell(
+        "find /etc /usr/local /usr/sbin /usr/lib/imirror* /usr/lib/python3 /var/lib/imirror* /var/cache/imirror* \\
+           -name '*imirror*' 2> /dev/null || true
+         systemctl list-units --no-legend --state=active 'imirror*'",
+    )
+}
+
+impl PackageFixture {
+    /// Builds the client package and returns its path on the machine.
+    fn build_client(&self, version: &str) -> String {
+        let (kind, out) = (self.family.kind, format!("client-{version}"));
+        build("imirror-client", kind, version, "", &self.machine.shared().join(&out));
+        self.machine.shell(&format!("ls /mnt/{out}/*.{kind}")).trim().to_owned()
+    }
+
+    /// Points the machine's package manager at the origin, without a proxy.
+    fn use_origin(&self) {
+        let without_proxy =
+            "rm -f /etc/apt/apt.conf.d/30imirror; sed -i /^proxy=/d /etc/yum.repos.d/lab.repo 2> /dev/null || true";
+        self.machine.shell(&format!("ORIGIN={}\n{}\n{without_proxy}", self.origin.url(""), self.family.client));
+    }
+
+    /// Installs the test package, and returns whether the first node has served it.
+    fn is_served_by_first_node(&self) -> bool {
+        let served = || self.first.status()["traffic"]["bytes_to_clients"].as_u64().unwrap();
+        let before = served();
+        self.machine.shell(self.family.fetch);
+        served() - before >= self.package as u64
+    }
+
+    /// Installs, upgrades and removes the client package. `tool` is the package manager.
+    fn client_package_life(&self, tool: &str, remove: &str) {
+        let machine = &self.machine;
+        self.use_origin();
+        let before = traces(machine);
+        let (site, key) = (self.first.address(), self.site()["key"].as_str().unwrap().to_owned());
+        let family = tool.trim_end_matches("-get");
+        machine.shell(&format!(
+            "printf 'site = {site}\\nsite_key = {key}\\nfamily = {family}\\n' > /etc/imirror-client.conf"
+        ));
+        let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client("0.1.0")));
+        assert!(output.contains(&format!("{family}: cached by {site}")), "{output}");
+        assert!(self.is_served_by_first_node());
+        let log = std::fs::read_to_string(self.first.dir().join("state/access.log")).unwrap_or_default();
+        assert!(!log.contains("/-/program/") && !log.contains("/-/setup"), "{log}");
+        // Every hook is a link into the package. Only short launchers and settings are generated.
+        assert_eq!(machine.shell("find /usr/local/lib/imirror /usr/local/sbin -type f -path '*imirror*' -size +4"), "");
+        assert_eq!(machine.shell("readlink /usr/local/lib/imirror/imirror"), "/usr/lib/imirror-client/imirror\n");
+
+        let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client("0.1.1")));
+        assert!(output.contains("already set up"), "{output}");
+        let status = machine.shell(&format!("imirror-setup --check; imirror-setup --status --family {family}"));
+        assert!(
+            status.contains(&format!("Node: {site}\n")) && status.contains(&format!("{family}: cached by")),
+            "{status}"
+        );
+        // A node's script hands over to the package's.
+        machine.shell(&format!(
+            "curl -fsS http://{site}/-/setup | sh -s -- --family {family}; test -h /usr/local/lib/imirror/imirror"
+        ));
+
+        machine.shell(remove);
+        assert_eq!(traces(machine), before);
+        assert!(!self.is_served_by_first_node());
+    }
+}
+
+#[test]
+fn client_deb_sets_up_a_fresh_system_and_its_removal_undoes_that() {
+    let dir = tempfile::tempdir().unwrap();
+    run_command(
+        Command::new("sh")
+            .args(["-ec", &format!("{SYSTEM_SETUP_SCRIPT}\nsystem fresh apt curl systemd")])
+            .current_dir(&dir),
+    );
+    let fixture = PackageFixture::of_system(&dir.path().join("fresh"), debian());
+    fixture.client_package_life("apt-get", "apt-get purge imirror-client");
+}
+
+#[test]
+fn client_rpm_sets_up_dnf_and_its_removal_undoes_that() {
+    let fixture = PackageFixture::new(fedora());
+    fixture.client_package_life("dnf", "dnf remove --noautoremove imirror-client; rm -f /etc/imirror-client.conf*");
+}
+
+/// Runs the example playbook on the machine itself, and returns whether it has changed anything.
+fn play(machine: &Machine, variables: &serde_json::Value, options: &str) -> bool {
+    let output = machine.shell(&format!(
+        "ANSIBLE_GATHERING=explicit ANSIBLE_PIPELINING=true ansible-playbook -i localhost, -c local {options} \\
+           -e ansible_become=false -e ansible_python_interpreter=/usr/bin/python3 -e '{variables}' ansible/clients.yml"
+    ));
+    assert!(output.contains("failed=0"), "{output}");
+    !output.contains("changed=0")
+}
+
+/// Returns a machine on which only apt and podman are installed.
+fn with_apt_and_podman(family: Family) -> PackageFixture {
+    let fixture = PackageFixture::of_system(Path::new("/"), family);
+    fixture.machine.shell(
+        "rm -rf /etc/dnf /etc/zypp /etc/pacman.conf /etc/apk /etc/ostree /var/lib/flatpak /usr/*bin/dockerd /usr/bin/containerd",
+    );
+    fixture.use_origin();
+    fixture
+}
+
+#[test]
+fn second_run_of_the_ansible_role_changes_nothing() {
+    let fixture = with_apt_and_podman(debian());
+    let machine = &fixture.machine;
+    run_command(Command::new("cp").arg("-r").arg(source("deploy/ansible")).arg(machine.shared()));
+    let before = traces(machine);
+    let mut variables = serde_json::json!({
+        "imirror_client_site": [fixture.first.address()],
+        "imirror_client_site_key": fixture.site()["key"],
+    });
+    assert!(play(machine, &variables, "--check") && traces(machine) == before);
+    assert_eq!([play(machine, &variables, ""), play(machine, &variables, "")], [true, false], "with the script");
+    variables["imirror_client_package"] = fixture.build_client("0.1.0").into();
+    assert_eq!([play(machine, &variables, ""), play(machine, &variables, "")], [true, false], "with the package");
+    assert!(!machine.path("/usr/local/sbin/imirror-setup").exists() && fixture.is_served_by_first_node());
+    variables["imirror_client_state"] = "absent".into();
+    assert!(play(machine, &variables, ""));
+    assert_eq!(traces(machine), before);
+}

@@ -1,0 +1,79 @@
+//! Runs the setup in the ways that docs/fleet.md describes, with the real binary: from cloud-init, from Kickstart, and
+//! with the checked command.
+
+use std::process::Command;
+
+use imirror_tests::node::{Node, program};
+use imirror_tests::sha256;
+
+use crate::clients::run_command;
+use crate::packages::source;
+use crate::setup::{APT_SETTINGS, Machine};
+
+/// Validates the user data with cloud-init's schema, and prints the script that cloud-init makes of `runcmd`.
+const CLOUD_INIT: &str = "
+import json, jsonschema, sys, yaml, cloudinit.util
+text = open(sys.argv[1]).read()
+assert text.startswith('#cloud-config\\n')
+schema = json.load(open(cloudinit.__path__[0] + '/config/schemas/schema-cloud-config-v1.json'))
+jsonschema.validate(yaml.safe_load(text), schema)
+print(cloudinit.util.shellify(yaml.safe_load(text)['runcmd']))";
+
+/// Parses a Kickstart file as Anaconda does, and prints its `%post` script.
+const KICKSTART: &str = "
+import sys, pykickstart.parser, pykickstart.version
+parser = pykickstart.parser.KickstartParser(pykickstart.version.makeVersion())
+parser.readKickstart(sys.argv[1])
+[section] = parser.handler.scripts
+assert section.inChroot and section.errorOnFail and section.interp == '/bin/sh'
+print(section.script)";
+
+/// Returns a chroot in which only apt is installed.
+fn machine_with_apt() -> Machine {
+    let machine = Machine::with(&[(APT_SETTINGS.0, APT_SETTINGS.1.into())]);
+    machine.sh("rm -rf /etc/dnf /etc/containers /etc/ostree /var/lib/flatpak /usr/*bin/dockerd /usr/bin/containerd");
+    machine
+}
+
+#[test]
+fn cloud_init_and_kickstart_recipes_set_up_the_machine_and_fail_without_a_node() {
+    let mut node = Node::start(&[], "");
+    let recipes = [(CLOUD_INIT, "deploy/cloud-init/user-data.yaml"), (KICKSTART, "deploy/kickstart/imirror-client.ks")];
+    let scripts = recipes.map(|(parser, recipe)| {
+        let mut python = Command::new("/usr/bin/python3");
+        python.env("PYTHONPATH", source("target/recipe-parsers")).args(["-B", "-W", "ignore", "-c", parser]);
+        run_command(python.arg(source(recipe))).replace("cache.example.org:3142", &node.address())
+    });
+    let machine = machine_with_apt();
+    for (script, name) in scripts.iter().zip(["/cloud-init", "/kickstart"]) {
+        std::fs::write(machine.path(name), script).unwrap();
+        machine.sh(&format!(
+            "sh {name}; imirror-setup --check; test -s /usr/local/lib/imirror/site; imirror-setup --undo"
+        ));
+    }
+    node.stop();
+    machine.sh("if sh /cloud-init || sh /kickstart; then exit 1; fi");
+}
+
+#[test]
+fn binary_is_installed_despite_a_noexec_tmp_and_is_refused_where_it_cannot_run() {
+    let (node, machine) = (Node::start(&[], ""), machine_with_apt());
+    let page = String::from_utf8(node.request("GET", "/-/clients", &node.address(), &[]).body).unwrap();
+    let checked = page.split(['<', '>']).find(|text| text.contains("--site-key")).expect("the checked command");
+    let checked = checked.replace("&amp;", "&").replace("&#39;", "'").replace("sudo ", "");
+    let output =
+        machine.sh(&format!("mount -t tmpfs -o noexec tmpfs /tmp; cd /tmp; {checked}; imirror-setup --status"));
+    assert!(output.contains("follows the site") && output.contains(&format!("Node: {}", node.address())), "{output}");
+    let installed = std::fs::read(machine.path("/usr/local/lib/imirror/imirror")).unwrap();
+    assert_eq!(sha256(&installed), sha256(&std::fs::read(program()).unwrap()));
+    // The second image has programs but not the GNU C library, like Alpine.
+    for (options, files, reason) in [("noexec", "etc/apk/x", "mounted noexec"), ("exec", "usr/bin/env", "such as musl")]
+    {
+        let output = machine.sh(&format!(
+            "mount -t tmpfs -o {options} tmpfs /mnt; mkdir -p /mnt/etc/apk /mnt/usr/bin; : >/mnt/{files}
+             sh /tmp/setup.sh --root /mnt --site {}; test -f /mnt/usr/local/bin/apk -a ! -e /mnt/usr/local/lib/imirror/imirror",
+            node.address()
+        ));
+        assert!(output.contains(reason), "{output}");
+    }
+}
