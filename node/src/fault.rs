@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use http::header::RETRY_AFTER;
 use http::{HeaderMap, HeaderValue, StatusCode};
+use imirror_common::url::BadUrl;
 
 /// The party that is responsible for a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -301,6 +302,28 @@ impl fmt::Display for Cause {
             Corrupt { object } => write!(f, "the cached object {object} is damaged"),
             BadRequest { detail } | LongUrl { detail } => write!(f, "bad request: {detail}"),
             Limit { detail } | Internal { detail } => f.write_str(detail),
+        }
+    }
+}
+
+/// Reports an invalid URL as an error in the client's request.
+impl From<BadUrl> for Fault {
+    fn from(why: BadUrl) -> Self {
+        match why {
+            BadUrl::TooLong => Self::new(Cause::LongUrl { detail: why.to_string().into() }),
+            _ => Self::bad_request(why.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_url_maps_to_status_400_or_414() {
+        for (why, status) in [(BadUrl::TooLong, 414), (BadUrl::Path, 400), (BadUrl::Host, 400)] {
+            assert_eq!(Fault::from(why).http_status().as_u16(), status, "{why}");
         }
     }
 }

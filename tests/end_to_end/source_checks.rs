@@ -121,6 +121,7 @@ fn every_file_is_part_of_the_program() {
     for (dir, roots) in [
         ("node/src", &["lib.rs", "main.rs"][..]),
         ("protocol/src", &["lib.rs"]),
+        ("protocol/common/src", &["lib.rs"]),
         ("simulations/src", &["lib.rs", "main.rs"]),
         ("tests/src", &["lib.rs"]),
         ("tests/end_to_end", &["main.rs"]),
@@ -153,7 +154,7 @@ fn every_file_is_part_of_the_program() {
 fn items_named_in_the_architecture_document_exist() {
     let text = read_source("ARCHITECTURE.md");
     let mut files = rust_sources("node/src");
-    files.extend(rust_sources("protocol/src"));
+    files.extend(["protocol", "client/src"].into_iter().flat_map(rust_sources));
     let source = Path::new("node/src");
     let mut findings = Findings::default();
     for name in backticked_words(&text) {
@@ -221,7 +222,7 @@ fn comments_contain_no_rule_numbers() {
         !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())
     };
     let mut findings = Findings::default();
-    for (path, text) in ["node", "protocol/src", "simulations", "tests"].into_iter().flat_map(rust_sources) {
+    for (path, text) in ["node", "client", "protocol", "simulations", "tests"].into_iter().flat_map(rust_sources) {
         for (i, line) in text.lines().enumerate() {
             let Some((_, comment)) = line.split_once("//") else { continue };
             let found = comment.split(|c: char| !c.is_alphanumeric()).find(|word| is_number(word) || *word == "FAULTS");
@@ -234,7 +235,7 @@ fn comments_contain_no_rule_numbers() {
 #[test]
 fn production_code_has_no_explicit_panics() {
     let mut findings = Findings::default();
-    for (path, text) in rust_sources("node/src") {
+    for (path, text) in ["node/src", "client/src", "protocol/common/src"].into_iter().flat_map(rust_sources) {
         for (i, line) in code_lines(&path, &text) {
             for word in [
                 ".unwrap()",

@@ -31,12 +31,11 @@ pub use classify::{
     Class, Classification, ExpectedContent, VersionSelector, cache_key, checksum_file_url, classify, is_checksum_file,
 };
 use classify::{Installer, PathMatch};
-pub use containers::{RegistryPath, ResourceKind};
+pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
 pub use listing::{Listing, by_hash};
 pub use magic::{has_plausible_start, is_html};
 pub use naming::{has_version, package_name, package_name_from_path};
-pub(crate) use ostree::FilezHasher;
 pub use ostree::is_libostree;
 pub use package::{ExpectedChecksum, Package, Relations};
 use relation::{Comparison, Dependency, Relation};

@@ -5,18 +5,17 @@
 //! Every request is revalidated with the index. The page is cached with its links rewritten to this node, so that it
 //! can be served while the index is down.
 
-mod page;
-
-use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flate2::read::MultiGzDecoder;
 use futures_util::FutureExt;
 use http::header::{
     ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_common::index_page::{
+    LinkRoute, MAX_OUTPUT_BYTES, MAX_PAGE_BYTES, PageError, decompress_page, rewrite_links,
+};
 
 use crate::content::Url;
 use crate::family::{Class, ExpectedContent, VersionSelector};
@@ -29,11 +28,7 @@ use crate::rules::version::conditional_headers;
 use crate::rules::{hops, packages};
 use crate::store::{Entry, ObjectPlan};
 use crate::telemetry::Outcome;
-use crate::upstream::{Request, UpstreamResponse};
-
-/// Maximum page size in bytes, before and after decompression. This is three times the largest page on the public
-/// index.
-const PAGE_MAX: usize = 64 * 1024 * 1024;
+use crate::upstream::{Request, UpstreamResponse, same_server};
 
 /// The `Accept` values that are sent upstream for installers that support JSON and for those that support only HTML.
 const JSON: &str = "application/vnd.pypi.simple.v1+json, application/vnd.pypi.simple.v1+html;q=0.2, text/html;q=0.01";
@@ -133,7 +128,7 @@ async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyR
         .boxed()
     });
     let (fetched, has_joined) = tasks::run_alongside("fetch", work, waiter.wait_for_outcome()).await;
-    let max = page::OUTPUT_MAX as u64;
+    let max = MAX_OUTPUT_BYTES as u64;
     let (entry, outcome) = match fetched {
         FetchOutcome::SmallResponse(response) => return Ok(Some(proxy.small_response(request, &response))),
         FetchOutcome::Revalidated => (cached, Outcome::RefreshUnmodified),
@@ -205,7 +200,9 @@ async fn request_page(
 }
 
 /// Reads a whole response, rewrites the page's links to point to this node, and records the checksums that it lists.
-/// See `page::rewrite_links` for `private_to`.
+///
+/// If the client has sent credentials, `private_to` is the URL that they are for. Links to other servers then bypass
+/// the node: an installer sends its credentials with every request to the node, which would forward them.
 async fn with_rewritten_links(
     proxy: &Proxy,
     mut response: UpstreamResponse,
@@ -215,32 +212,27 @@ async fn with_rewritten_links(
         return read_small_response(response).await;
     }
     let (url, mut headers) = (response.url.clone(), std::mem::take(&mut response.headers));
-    let (text, end) = response.body.read_up_to(PAGE_MAX).await;
+    let (text, end) = response.body.read_up_to(MAX_PAGE_BYTES).await;
     end?;
     let is_packed = headers.remove(CONTENT_ENCODING).is_some_and(|coding| coding != "identity");
     headers.remove(CONTENT_LENGTH);
     let page = tasks::run_blocking("read a page", move || {
-        let text = if is_packed { decompress(&text, &url)? } else { text };
-        page::rewrite_links(&text, &url, private_to.as_ref()).map_err(|excess| over_limit(excess.to_string()))
+        let text = if is_packed { decompress_page(&text)?.into() } else { text };
+        let mut digests = Vec::new();
+        let page = rewrite_links(&text, &url, |file| {
+            let bypasses = private_to.as_ref().is_some_and(|index| !same_server(index, &file.url));
+            digests.extend(file.digest.map(|digest| (file.url, digest)));
+            if bypasses { LinkRoute::Direct } else { LinkRoute::Cache }
+        })?;
+        Ok::<_, PageError>((page, digests))
     });
-    let page = page.await.map_err(|panic| Fault::internal(panic.to_string()))??;
-    proxy.services().options.generations.record_page_digests(page.digests);
-    Ok(SmallResponse { status: response.status, headers, body: Bytes::from(page.text), via: response.via.to_string() })
-}
-
-/// Decompresses the gzip page that came from `url`.
-fn decompress(compressed: &[u8], url: &Url) -> Result<Bytes, Fault> {
-    let mut text = Vec::new();
-    let read = MultiGzDecoder::new(compressed).take(PAGE_MAX as u64 + 1).read_to_end(&mut text);
-    read.map_err(|error| Fault::malformed(url.host(), format!("a page that cannot be decompressed: {error}")))?;
-    if text.len() > PAGE_MAX {
-        return Err(over_limit(format!("the index page exceeds {PAGE_MAX} bytes after decompression")));
-    }
-    Ok(text.into())
-}
-
-fn over_limit(detail: String) -> Fault {
-    Fault::new(Cause::Limit { detail: detail.into() })
+    let page = page.await.map_err(|panic| Fault::internal(panic.to_string()))?;
+    let (page, digests) = page.map_err(|error| match error {
+        PageError::Compression(_) => Fault::malformed(response.url.host(), error.to_string()),
+        _ => Fault::new(Cause::Limit { detail: error.to_string().into() }),
+    })?;
+    proxy.services().options.generations.record_page_digests(digests);
+    Ok(SmallResponse { status: response.status, headers, body: Bytes::from(page), via: response.via.to_string() })
 }
 
 /// Caches a page for use while its index is down, if it is cacheable and there is enough disk space.

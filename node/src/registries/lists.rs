@@ -3,8 +3,8 @@
 
 use http::HeaderValue;
 use http::header::{Entry, LINK};
+use imirror_common::registry::path_on_node;
 
-use super::name::at_node;
 use crate::content::Url;
 use crate::family::classify;
 use crate::fault::Fault;
@@ -28,7 +28,7 @@ pub(super) async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyR
 fn rewrite_links(header: &HeaderValue, base: &Url) -> Option<HeaderValue> {
     let rewrite = |part: &str| {
         let (before, target) = part.strip_suffix('>')?.rsplit_once('<')?;
-        Some(format!("{before}<{}>", at_node(&resolve_reference(base, target)?)?))
+        Some(format!("{before}<{}>", path_on_node(&resolve_reference(base, target)?)?))
     };
     let parts = header.to_str().ok()?.split_inclusive('>');
     parts.map(|part| rewrite(part).unwrap_or_else(|| part.to_owned())).collect::<String>().try_into().ok()

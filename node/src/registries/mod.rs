@@ -8,23 +8,21 @@
 
 mod lists;
 mod manifest;
-mod name;
 mod tags;
 
 use std::cmp::Ordering;
 
 use http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_common::registry::CONTENT_DIGEST;
 
-pub use name::RegistryRequest;
+pub use imirror_common::registry::RegistryRequest;
 
 use crate::content::{Digest, Url};
 use crate::family::{RegistryPath, ResourceKind};
 use crate::proxy::{ClientRequest, Proxy, ProxyResponse, ResponseContent};
 use crate::telemetry::Outcome;
 use crate::upstream::registry_key;
-
-const DIGEST_HEADER: HeaderName = HeaderName::from_static("docker-content-digest");
 
 /// Returns the response to the API version check, `GET /v2/`.
 pub fn version_check_response() -> ProxyResponse {
@@ -97,7 +95,7 @@ fn is_usable(status: StatusCode) -> bool {
 }
 
 fn digest_header(digest: &Digest) -> Option<(HeaderName, HeaderValue)> {
-    Some((DIGEST_HEADER, HeaderValue::try_from(digest.to_string()).ok()?))
+    Some((CONTENT_DIGEST, HeaderValue::try_from(digest.to_string()).ok()?))
 }
 
 fn not_found(url: &Url, reply: ProxyResponse) -> ProxyResponse {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Method, StatusCode};
 
-use super::{DIGEST_HEADER, digest_header, manifest};
+use super::{CONTENT_DIGEST, digest_header, manifest};
 use crate::content::{Digest, Url};
 use crate::family::{Class, ExpectedContent, RegistryPath, VersionSelector, classify};
 use crate::fault::{Cause, Fault};
@@ -90,7 +90,7 @@ async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bo
 }
 
 fn digest_in(response: &UpstreamResponse) -> Option<Digest> {
-    Digest::parse(response.headers.get(DIGEST_HEADER)?.to_str().ok()?)
+    Digest::parse(response.headers.get(CONTENT_DIGEST)?.to_str().ok()?)
 }
 
 /// Returns whether the status is a temporary failure that says nothing about the tag.

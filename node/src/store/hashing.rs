@@ -7,12 +7,10 @@ use std::os::unix::fs::FileExt;
 
 use blake3::hazmat::ChainingValue;
 use bytes::Bytes;
-use sha2::digest::DynDigest;
-use sha2::digest::consts::U32;
+pub(crate) use imirror_common::hashing::DigestHasher;
 
 use super::groups::{self, GROUP_BYTES};
-use crate::content::{Algorithm, Digest};
-use crate::family::FilezHasher;
+use crate::content::Digest;
 
 #[allow(clippy::cast_possible_truncation)] // It is 64 KiB.
 const GROUP_LEN: usize = GROUP_BYTES as usize;
@@ -69,40 +67,5 @@ impl ContentHasher {
         self.add(&[&buffer]);
         self.buffer = buffer;
         Ok(())
-    }
-}
-
-/// An incremental hasher for any supported digest algorithm.
-pub(crate) enum DigestHasher {
-    OfBytes(Box<dyn DynDigest + Send>),
-    OfUnpacked(Box<FilezHasher>),
-}
-
-impl DigestHasher {
-    pub(crate) fn new(algorithm: Algorithm) -> Self {
-        match algorithm {
-            Algorithm::Md5 => Self::OfBytes(Box::new(md5::Md5::default())),
-            Algorithm::Sha1 => Self::OfBytes(Box::new(sha1::Sha1::default())),
-            Algorithm::Sha256 => Self::OfBytes(Box::new(sha2::Sha256::default())),
-            Algorithm::Sha512 => Self::OfBytes(Box::new(sha2::Sha512::default())),
-            Algorithm::Sha384 => Self::OfBytes(Box::new(sha2::Sha384::default())),
-            Algorithm::Blake2b256 => Self::OfBytes(Box::new(blake2::Blake2b::<U32>::default())),
-            Algorithm::OstreeFile => Self::OfUnpacked(Box::default()),
-        }
-    }
-
-    pub(crate) fn update(&mut self, bytes: &[u8]) {
-        match self {
-            Self::OfBytes(digest) => digest.update(bytes),
-            Self::OfUnpacked(unpacked) => unpacked.update(bytes),
-        }
-    }
-
-    /// Returns the digest. The result is empty if the algorithm requires unpacking and the input could not be unpacked.
-    pub(crate) fn finish(self) -> Box<[u8]> {
-        match self {
-            Self::OfBytes(digest) => digest.finalize(),
-            Self::OfUnpacked(unpacked) => unpacked.finish().map_or_else(Box::default, |digest| digest.into()),
-        }
     }
 }

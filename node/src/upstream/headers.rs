@@ -1,50 +1,10 @@
-//! Pure functions that filter headers, in particular hop-by-hop headers (RFC 9110 section 7.6.1).
+//! Pure functions that filter the headers of upstream requests.
 
-use http::header::{
-    AGE, AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, COOKIE, DATE, EXPECT, EXPIRES, HOST, SET_COOKIE,
-    USER_AGENT, VARY, VIA,
-};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::header::{CONTENT_LENGTH, EXPECT, HOST, USER_AGENT};
+use http::{HeaderMap, HeaderValue};
+use imirror_common::headers::{remove_if, strip_hop_by_hop};
 
 use crate::family::client_of;
-
-/// Headers that are always hop-by-hop, whether or not `Connection` lists them. All `Proxy-*` headers are too, except
-/// `Proxy-Status`, in which each proxy reports its errors (RFC 9209).
-const HOP_BY_HOP: [&str; 7] =
-    ["connection", "te", "trailer", "transfer-encoding", "upgrade", "keep-alive", "http2-settings"];
-
-/// End-to-end headers that are kept even if `Connection` lists them. Removing one would change the message's meaning,
-/// allow more caching than the origin intended, or hide a proxy loop.
-const PROTECTED_HEADERS: [HeaderName; 12] = [
-    HOST,
-    CONTENT_LENGTH,
-    CACHE_CONTROL,
-    AUTHORIZATION,
-    COOKIE,
-    AGE,
-    DATE,
-    EXPIRES,
-    SET_COOKIE,
-    VARY,
-    VIA,
-    HeaderName::from_static("cdn-loop"),
-];
-
-/// Removes the hop-by-hop headers, including those that `Connection` lists.
-pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
-    let named: Vec<HeaderName> = headers
-        .get_all(CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .filter(|name| !PROTECTED_HEADERS.contains(name))
-        .collect();
-    for name in named {
-        headers.remove(name);
-    }
-    remove_if(headers, |name| HOP_BY_HOP.contains(&name) || name.starts_with("proxy-") && name != "proxy-status");
-}
 
 /// Prepares request headers for sending. `Host` is later derived from the URL, and `Expect` has already been handled. A
 /// `Content-Length` without a body is removed, because the server would read the next request as that body.
@@ -77,15 +37,10 @@ pub(super) fn keep_only_client_identity(headers: &mut HeaderMap) {
     remove_if(headers, |name| !matches!(name, "user-agent" | "accept" | "accept-encoding" | "via" | "cdn-loop"));
 }
 
-fn remove_if(headers: &mut HeaderMap, foreign: impl Fn(&str) -> bool) {
-    let names: Vec<HeaderName> = headers.keys().filter(|name| foreign(name.as_str())).cloned().collect();
-    for name in names {
-        headers.remove(name);
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use http::HeaderName;
+
     use super::*;
 
     fn headers(list: &[(&str, &str)]) -> HeaderMap {

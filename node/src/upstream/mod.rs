@@ -8,7 +8,6 @@
 mod attempt;
 mod blocked;
 mod body;
-mod certificates;
 mod connect;
 pub mod destination;
 mod dial;
@@ -39,7 +38,8 @@ pub use body::UpstreamBody;
 pub use connect::Hop;
 pub use destination::ListenAddress;
 pub use exchange::RequestBody;
-pub use headers::{client_identity_headers, strip_hop_by_hop};
+pub use headers::client_identity_headers;
+pub use imirror_common::headers::strip_hop_by_hop;
 pub use redirect::{resolve_reference, same_server};
 pub use registries::registry_key;
 pub use stream::Stream;
@@ -234,7 +234,7 @@ impl Upstreams {
     /// # Errors
     /// The same as for [`Self::fetch`].
     pub async fn fetch_known(&self, mut request: Request, by_digest: bool) -> Result<UpstreamResponse, Fault> {
-        let target = if by_digest { redirect::parse_location } else { redirect::redirect_target };
+        let target = if by_digest { redirect::parse_location } else { redirect::safe_target };
         if self.0.records.outage_fault(&(FailureScope::Host, host_of(&request.url))).is_some() {
             request.timeouts.connect = request.timeouts.connect.min(DOWN_TIMEOUT);
         }
@@ -258,7 +258,7 @@ impl Upstreams {
             let Some(target) = location.and_then(|location| target(&request.url, location.as_bytes())) else {
                 return Ok(response);
             };
-            if seen.contains(&target) || seen.len() > redirect::REDIRECTS_MAX {
+            if seen.contains(&target) || seen.len() > redirect::MAX_REDIRECTS {
                 return Err(Fault::new(Cause::RedirectLoop { host }));
             }
             if !same_server(&request.url, &target) {

@@ -11,12 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use http::header::{ACCEPT, AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
+use http::header::{ACCEPT, AUTHORIZATION, HeaderValue};
 use http::{HeaderMap, Method, StatusCode};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use imirror_common::registry::{MANIFEST_MEDIA_TYPES, MAX_TOKEN_RESPONSE_BYTES, TOKEN_TIMEOUT, Token, TokenServer};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use serde::Deserialize;
 
 use super::health::{host_of, retry_after};
 use super::records::{FailureScope, RecordKey, ServerState};
@@ -34,15 +33,6 @@ const TOKEN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Every token counts as at least this many bytes, which also limits the number of tokens.
 const TOKEN_BYTES_MIN: u64 = 4096;
 
-/// Timeout for obtaining a token, including its body. It is shorter than the 30 seconds after which clients give up.
-const TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Maximum size of a token response, in bytes.
-const RESPONSE_MAX: usize = 256 * 1024;
-
-/// Lifetime of a token whose response has no `expires_in`.
-const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(60);
-
 /// Delay before a request is retried after a 429 that names no longer time.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -51,10 +41,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum `Retry-After` delay that is honoured. It equals the rate limit window of the largest registry.
 const LIMITED_MAX: Duration = Duration::from_secs(6 * 3600);
-
-/// The `Accept` header for manifests. A registry can refuse or convert a manifest whose media type is not listed.
-const MANIFEST_MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
-    application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json, */*;q=0.5";
 
 /// Cached token servers, anonymous tokens and backoff state for container registries.
 pub(super) struct TokenCache {
@@ -84,23 +70,6 @@ struct TokenScope {
 struct RegistryToken {
     bearer: HeaderValue,
     expires: Timestamp,
-}
-
-/// A registry's token endpoint, taken from its `WWW-Authenticate` challenge.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct TokenServer {
-    realm: Url,
-    service: Option<String>,
-    /// A fixed scope, if the registry uses the same one for all repositories.
-    scope: Option<String>,
-}
-
-/// The JSON response of a token server.
-#[derive(Deserialize)]
-struct TokenResponse {
-    token: Option<String>,
-    access_token: Option<String>,
-    expires_in: Option<u64>,
 }
 
 impl Default for TokenCache {
@@ -139,7 +108,9 @@ impl Upstreams {
             None => None,
         };
         let response = self.send_to_registry(request.try_clone(), token.as_deref()).await?;
-        let server = (response.status == StatusCode::UNAUTHORIZED).then(|| token_server(&response)).flatten();
+        let server = (response.status == StatusCode::UNAUTHORIZED)
+            .then(|| TokenServer::from_headers(&response.url, &response.headers))
+            .flatten();
         let Some(server) = server.filter(|server| token.is_some() || Some(server) != cached.as_deref()) else {
             return Ok(response);
         };
@@ -252,106 +223,16 @@ fn limit_of(url: &Url) -> RecordKey {
 }
 
 async fn read_token_response(mut response: UpstreamResponse, now: Timestamp) -> Result<RegistryToken, Fault> {
-    let (text, end) = response.body.read_up_to(RESPONSE_MAX).await;
+    let (text, end) = response.body.read_up_to(MAX_TOKEN_RESPONSE_BYTES).await;
     end?;
-    parse_token(&text, now).ok_or_else(|| Fault::malformed(response.url.host(), "a token response without a token"))
-}
-
-fn parse_token(text: &[u8], now: Timestamp) -> Option<RegistryToken> {
-    let given: TokenResponse = serde_json::from_slice(text).ok()?;
-    let token = given.token.or(given.access_token).filter(|token| !token.is_empty())?;
-    let mut bearer = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
-    bearer.set_sensitive(true);
-    Some(RegistryToken { bearer, expires: now + given.expires_in.map_or(DEFAULT_TOKEN_LIFETIME, Duration::from_secs) })
-}
-
-/// Extracts the token server from a registry's 401 response.
-fn token_server(response: &UpstreamResponse) -> Option<TokenServer> {
-    let challenges = response.headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
-    challenges.filter_map(|challenge| TokenServer::from_challenge(&response.url, challenge)).next()
-}
-
-impl TokenServer {
-    /// Reads `Bearer realm="URL",service="NAME",scope="repository:NAME:pull"`.
-    fn from_challenge(registry: &Url, challenge: &str) -> Option<Self> {
-        let (scheme, parameters) = challenge.trim_start().split_once(' ')?;
-        let mut server = None;
-        let (mut service, mut scope) = (None, None);
-        for (name, value) in challenge_parameters(parameters).filter(|_| scheme.eq_ignore_ascii_case("bearer")) {
-            match &*name.to_ascii_lowercase() {
-                "realm" => server = redirect::redirect_target(registry, value.as_bytes()),
-                "service" => service = Some(value.to_owned()),
-                "scope" => scope = Some(value.to_owned()).filter(|scope| !scope.starts_with("repository:")),
-                _ => {}
-            }
-        }
-        Some(Self { realm: server?, service, scope })
-    }
-
-    fn url_for(&self, repository: &str) -> Url {
-        let scope = self.scope.clone().unwrap_or_else(|| format!("repository:{repository}:pull"));
-        let parameters = self.service.iter().map(|service| ("service", service)).chain([("scope", &scope)]);
-        let query = parameters.map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)));
-        let path = self.realm.path_and_query();
-        let sign = if path.contains('?') { '&' } else { '?' };
-        let path = format!("{path}{sign}{}", query.collect::<Vec<_>>().join("&"));
-        self.realm.with_path_and_query(&path).unwrap_or_else(|_| self.realm.clone())
-    }
-}
-
-/// Parses comma-separated `name="value"` or `name=value` parameters. Quoted values can contain commas.
-fn challenge_parameters(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
-    std::iter::from_fn(move || {
-        let (name, rest) = text.split_once('=')?;
-        let (value, rest) = match rest.trim_start().strip_prefix('"') {
-            Some(quoted) => quoted.split_once('"')?,
-            None => rest.split_once(',').unwrap_or((rest, "")),
-        };
-        text = rest;
-        Some((name.trim_matches([' ', '\t', ',']), value.trim()))
-    })
+    let Token { bearer, lifetime } =
+        Token::parse(&text).ok_or_else(|| Fault::malformed(response.url.host(), "a token response without a token"))?;
+    Ok(RegistryToken { bearer, expires: now + lifetime })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn bearer_challenge_yields_token_url() {
-        let url_for = |challenge: &str| {
-            let registry = Url::parse("https://registry.example.org/v2/lab/a/manifests/1").unwrap();
-            let server = TokenServer::from_challenge(&registry, challenge)?;
-            Some(server.url_for("lab/a").to_string())
-        };
-        let scope = "scope=repository%3Alab%2Fa%3Apull";
-        for (challenge, url) in [
-            (
-                "Bearer realm=\"https://auth.example.org/token\",service=\"registry\",scope=\"repository:x:pull,push\"",
-                format!("https://auth.example.org/token?service=registry&{scope}"),
-            ),
-            (
-                "bearer  Realm = \"https://auth.example.org/token?a=b\" , error=invalid",
-                format!("https://auth.example.org/token?a=b&{scope}"),
-            ),
-            ("Bearer realm=\"/auth\"", format!("https://registry.example.org/auth?{scope}")),
-            (
-                "Bearer realm=\"https://auth.example.org/\",scope=\"all\"",
-                "https://auth.example.org/?scope=all".to_owned(),
-            ),
-        ] {
-            assert_eq!(url_for(challenge), Some(url), "{challenge}");
-        }
-        for none in [
-            "",
-            "Bearer",
-            "Bearer realm=\"",
-            "Bearer service=\"registry\"",
-            "Bearer realm=\"http://auth.example.org/\"",
-            "Basic realm=\"https://auth.example.org/\"",
-        ] {
-            assert_eq!(url_for(none), None, "{none}");
-        }
-    }
 
     #[test]
     fn large_tokens_stay_within_the_memory_limit() {
@@ -370,19 +251,5 @@ mod tests {
         let pauses = [(); 7].map(|()| tokens.next_backoff("a.example.org".into()).as_secs());
         assert_eq!(pauses, [2, 4, 8, 16, 32, 60, 60]);
         assert_eq!(tokens.next_backoff("b.example.org".into()).as_secs(), 2);
-    }
-
-    #[test]
-    fn token_is_read_from_token_or_access_token() {
-        let now = Timestamp(1000);
-        let read = |text: &str| {
-            let token = parse_token(text.as_bytes(), now)?;
-            Some((token.bearer.to_str().unwrap().to_owned(), token.expires.since(now).as_secs()))
-        };
-        assert_eq!(read(r#"{"token": "a", "expires_in": 300}"#), Some(("Bearer a".into(), 300)));
-        assert_eq!(read(r#"{"access_token": "b", "issued_at": "now"}"#), Some(("Bearer b".into(), 60)));
-        for none in ["{}", r#"{"token": ""}"#, "<html>", r#"{"token": "a\nb"}"#] {
-            assert_eq!(read(none), None, "{none}");
-        }
     }
 }

@@ -4,12 +4,12 @@
 use std::io;
 use std::sync::Arc;
 
-use rustls::pki_types::{CertificateDer, ServerName};
+use imirror_common::certificates::client_config;
+use rustls::pki_types::ServerName;
 use rustls::{CertificateError, ClientConfig, Error, InvalidMessage};
 use tokio::sync::Mutex;
 use tokio_rustls::TlsConnector;
 
-use super::certificates::CertificateVerifier;
 use super::stream::Stream;
 use crate::fault::{Cause, Fault};
 use crate::os::tasks;
@@ -21,7 +21,7 @@ pub(super) struct TlsClient(Mutex<Option<Arc<ClientConfig>>>);
 impl TlsClient {
     /// Trusts only these certificates instead of the platform's trust store.
     #[cfg(test)]
-    pub(super) fn trusting(certificates: Vec<CertificateDer<'static>>) -> Self {
+    pub(super) fn trusting(certificates: Vec<rustls::pki_types::CertificateDer<'static>>) -> Self {
         Self(Mutex::new(client_config(certificates).unwrap_or_default()))
     }
 
@@ -111,19 +111,6 @@ fn load_system_config() -> Result<Arc<ClientConfig>, String> {
             "this machine has no trusted CA certificates{why}: install the package ca-certificates or set SSL_CERT_FILE"
         )
     })
-}
-
-/// Builds the client configuration. Returns `None` if none of the certificates is usable.
-fn client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<ClientConfig>>, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let Some(certificates) = CertificateVerifier::trusting(trusted, provider.clone()) else { return Ok(None) };
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(certificates))
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Some(Arc::new(config)))
 }
 
 fn tls_fault(host: &str, detail: &str) -> Fault {

@@ -1,64 +1,12 @@
 //! Container images, as served by registries (OCI Distribution Specification). An image consists of blobs and a
 //! manifest that lists them. Both are addressed by digest. A tag is a mutable name for a manifest.
 
-use super::classify::{PathMatch, is_word};
+use super::classify::PathMatch;
 use super::url_path::UrlPath;
-use super::{Class, Distribution, FamilyRules, MagicNumber};
-use crate::content::Digest;
+use super::{Class, Distribution, FamilyRules, MagicNumber, RegistryPath, ResourceKind};
 
 #[derive(Debug)]
 pub(super) struct Containers;
-
-/// A parsed registry path of the form `/v2/REPOSITORY/KIND/REFERENCE`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RegistryPath<'p> {
-    pub repository: &'p str,
-    pub kind: ResourceKind,
-    /// A digest, or a tag in the case of a manifest.
-    pub reference: &'p str,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResourceKind {
-    Manifest,
-    Blob,
-    /// A listing endpoint: `tags/list` or `referrers/DIGEST`.
-    List,
-}
-
-impl<'p> RegistryPath<'p> {
-    /// Maximum length of a manifest, in bytes. Registries apply the same limit to pushes.
-    pub const MANIFEST_MAX: u64 = 4 * 1024 * 1024;
-
-    /// Parses a path without a query string. Returns `None` if it is not a registry path.
-    pub fn parse(path: &'p str) -> Option<Self> {
-        let mut parts = path.strip_prefix("/v2/")?.rsplitn(3, '/');
-        let (reference, kind, repository) = (parts.next()?, parts.next()?, parts.next()?);
-        let kind = match kind {
-            "manifests" => ResourceKind::Manifest,
-            "blobs" => ResourceKind::Blob,
-            "tags" | "referrers" => ResourceKind::List,
-            _ => return None,
-        };
-        let is_named = |part: &str| is_word(part, "._-:");
-        (is_named(reference) && repository.split('/').all(is_named)).then_some(Self { repository, kind, reference })
-    }
-
-    /// Returns whether content of `length` bytes is too long for this path.
-    pub fn is_too_long(&self, length: u64) -> bool {
-        self.kind == ResourceKind::Manifest && length > Self::MANIFEST_MAX
-    }
-
-    /// Returns whether the repository name has no namespace, like `alpine` as opposed to `library/alpine`.
-    pub fn lacks_namespace(&self) -> bool {
-        !self.repository.contains('/')
-    }
-
-    /// Returns the digest in the reference, unless the reference is a tag or uses a weak algorithm.
-    pub fn digest(&self) -> Option<Digest> {
-        Digest::parse(self.reference).filter(|digest| digest.content_key().is_some())
-    }
-}
 
 impl FamilyRules for Containers {
     /// Manifests requested by tag are not cached by URL, because the `registries` module resolves the tag on each

@@ -2,14 +2,12 @@
 //! of which are named after their SHA-256. The signed files that describe the current state are not cached, so that a
 //! summary always matches its signature.
 
-mod filez;
+use imirror_common::layout::{is_delta_part_number, is_ostree_delta_part, ostree_object_digest};
 
-use super::classify::{PathMatch, strip_ending};
+use super::classify::PathMatch;
 use super::url_path::UrlPath;
 use super::{Class, Distribution, FamilyRules, MagicNumber};
-use crate::content::{Algorithm, Digest};
-
-pub(crate) use filez::FilezHasher;
+use crate::content::Algorithm;
 
 #[derive(Debug)]
 pub(super) struct Ostree;
@@ -19,15 +17,14 @@ impl FamilyRules for Ostree {
         if place.parameters().next().is_some() {
             return None;
         }
-        match &*place.grandparent {
-            "objects" => classify_object(&place.parent, &place.name),
-            // Match a static delta part, `deltas/XX/REST/0`. The server can regenerate it under the same name.
-            _ => {
-                let dirs: Vec<&str> = place.dirs().collect();
-                let is_delta = matches!(dirs[..], [.., "deltas", first, _] if first.len() == 2);
-                (is_delta && is_number(&place.name)).then_some((Class::Package, None))
-            }
+        if let Some(digest) = ostree_object_digest(&[&place.grandparent, &place.parent], &place.name) {
+            let is_file = digest.algorithm() == Algorithm::OstreeFile;
+            return Some((if is_file { Class::Package } else { Class::ImmutableMetadata }, Some(digest)));
         }
+        // This runs for every URL, so the cheap test of the name comes first.
+        let is_part =
+            is_delta_part_number(&place.name) && is_ostree_delta_part(&place.dirs().collect::<Vec<_>>(), &place.name);
+        is_part.then_some((Class::Package, None))
     }
 
     fn has_reliable_digests_in_names(&self) -> bool {
@@ -36,7 +33,7 @@ impl FamilyRules for Ostree {
 
     /// A delta part is named only by a number, which does not identify its version.
     fn has_version(&self, file: &str) -> Option<bool> {
-        is_number(file).then_some(false)
+        is_delta_part_number(file).then_some(false)
     }
 
     fn magic_numbers(&self) -> &'static [MagicNumber] {
@@ -46,21 +43,6 @@ impl FamilyRules for Ostree {
     fn distribution(&self) -> Option<&'static dyn Distribution> {
         None
     }
-}
-
-/// Classifies `objects/XX/REST.KIND`. The name is the SHA-256 of the file, or of the decompressed content for `.filez`.
-fn classify_object(first: &str, name: &str) -> PathMatch {
-    let digest =
-        |algorithm, rest: &str| Digest::from_hex(algorithm, &format!("{first}{rest}")).filter(|_| first.len() == 2);
-    if let Some(rest) = strip_ending(name, ".filez") {
-        return Some((Class::Package, Some(digest(Algorithm::OstreeFile, rest)?)));
-    }
-    let rest = [".commit", ".dirtree", ".dirmeta"].iter().find_map(|kind| strip_ending(name, kind))?;
-    Some((Class::ImmutableMetadata, Some(digest(Algorithm::Sha256, rest)?)))
-}
-
-fn is_number(name: &str) -> bool {
-    !name.is_empty() && name.len() <= 5 && name.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Returns whether the `User-Agent` value belongs to libostree, which tries its other servers only after a request is

@@ -1,10 +1,11 @@
 //! Python packages. Wheels are recognised by their file names. Source archives are recognised only in PyPI's directory
 //! layout.
 
+use imirror_common::layout::python_file_digest;
+
 use super::classify::{PathMatch, strip_ending};
 use super::url_path::UrlPath;
 use super::{Class, Distribution, FamilyRules, MagicNumber};
-use crate::content::{Algorithm, Digest};
 
 #[derive(Debug)]
 pub(super) struct Python;
@@ -16,8 +17,6 @@ const EXTENSIONS: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tar.bz2", ".egg", ".
 const METADATA_SUFFIX: &str = ".metadata";
 
 impl FamilyRules for Python {
-    /// PyPI stores each file under its BLAKE2b-256 digest, as `packages/AA/BB/REST/FILE`. A `.metadata` file shares
-    /// that directory, so the digest does not apply to it.
     fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         let name = &*place.name;
         let (file, is_metadata) = strip_ending(name, METADATA_SUFFIX).map_or((name, false), |file| (file, true));
@@ -25,7 +24,7 @@ impl FamilyRules for Python {
         if !is_distributed || place.parameters().next().is_some() {
             return None;
         }
-        match (digest_from_path(place), is_metadata) {
+        match (python_file_digest(&place.dirs().collect::<Vec<_>>()), is_metadata) {
             (Some(digest), false) => Some((Class::Package, Some(digest))),
             (Some(_), true) => Some((Class::ImmutableMetadata, None)),
             (None, _) if !is_wheel(file) => None,
@@ -49,13 +48,6 @@ impl FamilyRules for Python {
     fn distribution(&self) -> Option<&'static dyn Distribution> {
         None
     }
-}
-
-fn digest_from_path(place: &UrlPath<'_>) -> Option<Digest> {
-    let dirs: Vec<&str> = place.dirs().collect();
-    let [.., "packages", first, second, rest] = dirs[..] else { return None };
-    let is_split = first.len() == 2 && second.len() == 2;
-    Digest::from_hex(Algorithm::Blake2b256, &[first, second, rest].concat()).filter(|_| is_split)
 }
 
 /// Recognises `NAME-VERSION-PYTHON-ABI-PLATFORM.whl`, with an optional build number after the version (PEP 427).

@@ -10,18 +10,31 @@ use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+/// Builds a TLS client configuration that trusts `trusted`. Returns `None` if none of the certificates is usable.
+pub fn client_config(trusted: Vec<CertificateDer<'static>>) -> Result<Option<Arc<ClientConfig>>, Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let Some(certificates) = CertificateVerifier::trusting(trusted, provider.clone()) else { return Ok(None) };
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(certificates))
+        .with_no_client_auth();
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Some(Arc::new(config)))
+}
 
 /// A verifier that accepts both CA-issued and directly trusted certificates.
 #[derive(Debug)]
-pub(super) struct CertificateVerifier {
+struct CertificateVerifier {
     authorities: Arc<WebPkiServerVerifier>,
     trusted: HashSet<CertificateDer<'static>>,
 }
 
 impl CertificateVerifier {
     /// Trusts these certificates and any that they issued. Returns `None` if none of them is usable.
-    pub(super) fn trusting(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Option<Self> {
+    fn trusting(trusted: Vec<CertificateDer<'static>>, provider: Arc<CryptoProvider>) -> Option<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         let authorities = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build().ok()?;

@@ -6,8 +6,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::fault::{Cause, Fault};
-
 /// An absolute `http` or `https` URL in canonical form. The scheme and host are lower case, and the path is at least
 /// `/`. There is no trailing dot on the host, default port, user info or fragment.
 ///
@@ -37,16 +35,6 @@ pub enum BadUrl {
     Path,
     #[error("the URL is longer than 16 KiB")]
     TooLong,
-}
-
-/// Reports an invalid URL as an error in the client's request.
-impl From<BadUrl> for Fault {
-    fn from(why: BadUrl) -> Self {
-        match why {
-            BadUrl::TooLong => Self::new(Cause::LongUrl { detail: why.to_string().into() }),
-            _ => Self::bad_request(why.to_string()),
-        }
-    }
 }
 
 /// The first 128 bits of the BLAKE3 hash of a cache key. The cache index is sorted by this value.
@@ -154,6 +142,13 @@ impl Url {
     /// Returns a URL with the same scheme and authority but a different path and query, which must start with a slash.
     pub fn with_path_and_query(&self, path_and_query: &str) -> Result<Self, BadUrl> {
         Self::from_parts(self.is_https(), self.authority(), path_and_query)
+    }
+
+    /// Returns the path under which a node or the local proxy serves this URL. Links must contain all of it, because
+    /// Python collapses the three slashes when it resolves a relative link.
+    pub fn path_on_cache(&self) -> String {
+        let scheme = if self.is_https() { "HTTPS///" } else { "" };
+        format!("/{scheme}{}{}", self.authority(), self.path_and_query())
     }
 
     /// Returns the hash under which this URL is looked up in the cache index.
@@ -298,13 +293,6 @@ mod tests {
             assert_eq!(Url::parse(text), Err(why), "{text:?}");
         }
         assert_eq!(Url::parse(&format!("http://example.org/{}", "a".repeat(Url::LEN_MAX))), Err(BadUrl::TooLong));
-    }
-
-    #[test]
-    fn invalid_url_maps_to_status_400_or_414() {
-        for (why, status) in [(BadUrl::TooLong, 414), (BadUrl::Path, 400), (BadUrl::Host, 400)] {
-            assert_eq!(Fault::from(why).http_status().as_u16(), status, "{why}");
-        }
     }
 
     proptest::proptest! {

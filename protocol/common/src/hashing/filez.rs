@@ -10,6 +10,8 @@
 use flate2::{Decompress, FlushDecompress, Status};
 use sha2::{Digest, Sha256};
 
+use crate::layout::gvariant_offset_width;
+
 /// Maximum header size in bytes. This allows for as many extended attributes as a file system accepts.
 const HEADER_MAX: usize = 256 * 1024;
 
@@ -27,7 +29,7 @@ const UNPACK_BUFFER_BYTES: usize = 32 * 1024;
 
 /// A streaming hasher for `.filez` objects.
 #[derive(Default)]
-pub(crate) struct FilezHasher {
+pub(super) struct FilezHasher {
     sha256: Sha256,
     /// The bytes received so far that precede the compressed content.
     head: Vec<u8>,
@@ -45,7 +47,7 @@ struct ContentDecoder {
 }
 
 impl FilezHasher {
-    pub(crate) fn update(&mut self, mut bytes: &[u8]) {
+    pub(super) fn update(&mut self, mut bytes: &[u8]) {
         while !self.is_broken && !bytes.is_empty() {
             bytes = match &mut self.content {
                 Some(content) => match content.unpack(bytes, &mut self.sha256) {
@@ -58,7 +60,7 @@ impl FilezHasher {
     }
 
     /// Returns the checksum, or `None` if the input was not a complete and valid `.filez`.
-    pub(crate) fn finish(self) -> Option<[u8; 32]> {
+    pub(super) fn finish(self) -> Option<[u8; 32]> {
         let content = self.content.filter(|_| !self.is_broken)?;
         let is_whole = content.remaining == 0 && content.has_ended == content.is_file;
         is_whole.then(|| self.sha256.finalize().into())
@@ -92,11 +94,11 @@ impl FilezHasher {
     fn begin_content(&mut self) -> Option<ContentDecoder> {
         let (prelude, header) = self.head.split_at(PRELUDE_LEN);
         let (size, named) = header.split_at_checked(SIZE_FIELD_LEN)?;
-        let (fields, offset) = named.split_at_checked(named.len().checked_sub(offset_len(header.len()))?)?;
+        let (fields, offset) = named.split_at_checked(named.len().checked_sub(gvariant_offset_width(header.len()))?)?;
         let mut bytes = [0; 4];
         bytes[..offset.len()].copy_from_slice(offset);
         let offset = u32::from_le_bytes(bytes).checked_sub(u32::try_from(SIZE_FIELD_LEN).ok()?)?;
-        let offset_len = (1..=4).find(|len| offset_len(fields.len() + len) == *len)?;
+        let offset_len = (1..=4).find(|len| gvariant_offset_width(fields.len() + len) == *len)?;
         let length = u32::try_from(fields.len() + offset_len).ok()?;
         self.sha256.update(length.to_be_bytes());
         self.sha256.update(&prelude[4..]);
@@ -131,15 +133,6 @@ impl ContentDecoder {
                 return (self.has_ended || bytes.is_empty() || taken + given > 0).then_some(bytes);
             }
         }
-    }
-}
-
-/// Returns the width in bytes of an offset in a GVariant value of length `len`.
-fn offset_len(len: usize) -> usize {
-    match len {
-        0..=0xff => 1,
-        0x100..=0xffff => 2,
-        _ => 4,
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::KeyHash;
+use crate::url::KeyHash;
 
 /// The hash algorithms that repositories use. Add new variants only at the end, because stored records use their
 /// positions.

@@ -2,11 +2,11 @@
 
 use percent_encoding::percent_decode_str;
 
-use crate::content::Url;
-use crate::family::{RegistryPath, ResourceKind};
+use super::{RegistryPath, ResourceKind};
+use crate::url::Url;
 
 /// The names of Docker Hub in image references. They are only aliases; content is fetched from `DOCKER_HUB_SERVER`.
-const DOCKER_HUB: [&str; 2] = [concat!("docker", ".io"), concat!("index.docker", ".io")];
+const DOCKER_HUB_NAMES: [&str; 2] = [concat!("docker", ".io"), concat!("index.docker", ".io")];
 const DOCKER_HUB_SERVER: &str = concat!("registry-1.docker", ".io");
 
 /// The resource that a request under `/v2/` addresses.
@@ -58,11 +58,11 @@ impl RegistryRequest {
 
 /// Returns the host that serves a registry.
 fn server_of(registry: &str) -> &str {
-    if DOCKER_HUB.contains(&registry) { DOCKER_HUB_SERVER } else { registry }
+    if DOCKER_HUB_NAMES.contains(&registry) { DOCKER_HUB_SERVER } else { registry }
 }
 
 /// Returns the path and query with which a client requests a registry's URL from a node, or `None` for any other URL.
-pub(super) fn at_node(url: &Url) -> Option<String> {
+pub fn path_on_node(url: &Url) -> Option<String> {
     RegistryPath::parse(url.path()).filter(|_| url.is_https())?;
     let separator = if url.query().is_some() { '&' } else { '?' };
     Some(format!("{}{separator}ns={}", url.path_and_query(), url.authority()))
@@ -72,23 +72,23 @@ pub(super) fn at_node(url: &Url) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn assert_reads(path: &str, url: &str) {
+    fn assert_parses(path: &str, url: &str) {
         assert_eq!(RegistryRequest::parse(path), Some(RegistryRequest::Content(Url::parse(url).unwrap())), "{path}");
     }
 
     #[test]
     fn ns_parameter_takes_precedence_over_a_dot_in_the_path() {
         let url = "https://example.org/v2/first.last/a/manifests/1";
-        assert_reads("/v2/first.last/a/manifests/1?ns=example.org", url);
-        assert_reads("/v2/example.org/first.last/a/manifests/1?ns=example.org", url);
+        assert_parses("/v2/first.last/a/manifests/1?ns=example.org", url);
+        assert_parses("/v2/example.org/first.last/a/manifests/1?ns=example.org", url);
     }
 
     #[test]
     fn lists_keep_their_query_without_ns() {
         let url = "https://example.org/v2/a/tags/list?n=2&last=b";
-        assert_reads("/v2/a/tags/list?n=2&ns=example.org&last=b", url);
-        assert_reads("/v2/example.org/a/tags/list?n=2&last=b", url);
-        assert_reads(&at_node(&Url::parse(url).unwrap()).unwrap(), url);
+        assert_parses("/v2/a/tags/list?n=2&ns=example.org&last=b", url);
+        assert_parses("/v2/example.org/a/tags/list?n=2&last=b", url);
+        assert_parses(&path_on_node(&Url::parse(url).unwrap()).unwrap(), url);
     }
 
     #[test]
@@ -98,15 +98,15 @@ mod tests {
         for (path, url) in [
             ("/v2/library/a/manifests/latest".to_owned(), &*hub),
             ("/v2/a/manifests/latest".into(), &hub),
-            (format!("/v2/library/a/manifests/latest?ns={}", DOCKER_HUB[0]), &hub),
-            (format!("/v2/{}/library/a/manifests/latest", DOCKER_HUB[0]), &hub),
-            (format!("/v2/{}/a/manifests/latest", DOCKER_HUB[1]), &hub),
+            (format!("/v2/library/a/manifests/latest?ns={}", DOCKER_HUB_NAMES[0]), &hub),
+            (format!("/v2/{}/library/a/manifests/latest", DOCKER_HUB_NAMES[0]), &hub),
+            (format!("/v2/{}/a/manifests/latest", DOCKER_HUB_NAMES[1]), &hub),
             ("/v2/registry.example.org/team/a/blobs/sha256:0".into(), other),
             ("/v2/team/a/blobs/sha256:0?x=1&ns=registry.example.org".into(), other),
             ("/v2/lab/a/tags/list?ns=127.0.0.1%3A5000".into(), "https://127.0.0.1:5000/v2/lab/a/tags/list"),
             ("/v2/127.0.0.1:5000/a/tags/list".into(), "https://127.0.0.1:5000/v2/a/tags/list"),
         ] {
-            assert_reads(&path, url);
+            assert_parses(&path, url);
         }
         assert_eq!(RegistryRequest::parse("/v2/"), Some(RegistryRequest::VersionCheck));
         for none in [

@@ -1,0 +1,58 @@
+//! Computes digests incrementally, for every algorithm in [`Algorithm`].
+
+mod filez;
+
+use ring::digest::{Context, SHA256, SHA384, SHA512};
+use sha2::digest::DynDigest;
+use sha2::digest::consts::U32;
+
+use self::filez::FilezHasher;
+use crate::digest::{Algorithm, Digest};
+
+/// An incremental hasher for any supported digest algorithm.
+pub struct DigestHasher(State);
+
+enum State {
+    /// SHA-2 comes from ring, whose assembly is also fast on processors without SHA instructions.
+    Sha2(Box<Context>),
+    Other(Box<dyn DynDigest + Send>),
+    Filez(Box<FilezHasher>),
+}
+
+impl DigestHasher {
+    pub fn new(algorithm: Algorithm) -> Self {
+        Self(match algorithm {
+            Algorithm::Md5 => State::Other(Box::new(md5::Md5::default())),
+            Algorithm::Sha1 => State::Other(Box::new(sha1::Sha1::default())),
+            Algorithm::Sha256 => State::Sha2(Box::new(Context::new(&SHA256))),
+            Algorithm::Sha512 => State::Sha2(Box::new(Context::new(&SHA512))),
+            Algorithm::Sha384 => State::Sha2(Box::new(Context::new(&SHA384))),
+            Algorithm::Blake2b256 => State::Other(Box::new(blake2::Blake2b::<U32>::default())),
+            Algorithm::OstreeFile => State::Filez(Box::default()),
+        })
+    }
+
+    pub fn update(&mut self, bytes: &[u8]) {
+        match &mut self.0 {
+            State::Sha2(hasher) => hasher.update(bytes),
+            State::Other(hasher) => hasher.update(bytes),
+            State::Filez(hasher) => hasher.update(bytes),
+        }
+    }
+
+    /// Returns the digest. The result is empty if the algorithm requires unpacking and the input could not be unpacked.
+    pub fn finish(self) -> Box<[u8]> {
+        match self.0 {
+            State::Sha2(hasher) => hasher.finish().as_ref().into(),
+            State::Other(hasher) => hasher.finalize(),
+            State::Filez(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
+        }
+    }
+}
+
+/// Returns the digest of `bytes`, or `None` if the algorithm requires unpacking and they cannot be unpacked.
+pub fn digest_of(algorithm: Algorithm, bytes: &[u8]) -> Option<Digest> {
+    let mut hasher = DigestHasher::new(algorithm);
+    hasher.update(bytes);
+    Digest::new(algorithm, &hasher.finish())
+}

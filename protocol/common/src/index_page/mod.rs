@@ -1,0 +1,149 @@
+//! Rewrites the links on a Python project page to point to the node or local proxy that serves the page, and leaves the
+//! rest of the page unchanged. Time and memory are linear in the size of the page.
+
+mod html;
+mod json;
+
+use std::borrow::Cow;
+use std::io::Read;
+use std::ops::Range;
+
+use flate2::read::MultiGzDecoder;
+
+use crate::digest::{Algorithm, Digest};
+use crate::redirect::parse_location;
+use crate::url::Url;
+
+/// Maximum page size in bytes, before and after decompression. This is three times the largest page on the public
+/// index.
+pub const MAX_PAGE_BYTES: usize = 64 * 1024 * 1024;
+
+/// Maximum length of a rewritten page, in bytes. The same limit applies to the total length of the URLs that are
+/// processed to resolve its links, which bounds the CPU time.
+pub const MAX_OUTPUT_BYTES: usize = 128 * 1024 * 1024;
+
+/// Maximum number of links on a page.
+const MAX_LINKS: usize = 1_000_000;
+
+/// Maximum nesting of JSON objects and arrays. PEP 691 needs four levels.
+const MAX_JSON_DEPTH: usize = 64;
+
+/// The hash algorithms that pip checks in the fragment of a link, the preferred one first.
+const FRAGMENT_ALGORITHMS: [&str; 6] = ["sha256", "sha512", "sha384", "sha224", "sha1", "md5"];
+
+/// The reason why a page cannot be rewritten.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PageError {
+    #[error("a page that cannot be decompressed: {0}")]
+    Compression(String),
+    #[error("the index page exceeds {MAX_PAGE_BYTES} bytes after decompression")]
+    Size,
+    #[error("the index page and its resolved links exceed {MAX_OUTPUT_BYTES} bytes")]
+    Output,
+    #[error("the index page has more than {MAX_LINKS} links")]
+    Links,
+    #[error("the index page has more than {MAX_JSON_DEPTH} levels of JSON nesting")]
+    Depth,
+}
+
+/// A file to which a page links.
+#[derive(Debug)]
+pub struct LinkedFile {
+    pub url: Url,
+    /// The SHA-256 that the page lists for the file.
+    pub digest: Option<Digest>,
+    /// The SHA-256 that the page lists for the file's `.metadata` (PEP 658).
+    pub metadata_digest: Option<Digest>,
+}
+
+/// Where a rewritten link leads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkRoute {
+    /// To the node or local proxy that serves the page.
+    Cache,
+    /// To the file's own server.
+    Direct,
+}
+
+/// Decompresses a gzip page of at most [`MAX_PAGE_BYTES`].
+pub fn decompress_page(compressed: &[u8]) -> Result<Vec<u8>, PageError> {
+    let mut text = Vec::new();
+    let read = MultiGzDecoder::new(compressed).take(MAX_PAGE_BYTES as u64 + 1).read_to_end(&mut text);
+    read.map_err(|error| PageError::Compression(error.to_string()))?;
+    if text.len() > MAX_PAGE_BYTES { Err(PageError::Size) } else { Ok(text) }
+}
+
+/// Rewrites the page at `base`, which is JSON (PEP 691) or else HTML (PEP 503). `route` is called once for each file.
+///
+/// A digest that a JSON page lists is also put into the link, because pip 22.3 checks no other.
+pub fn rewrite_links(
+    text: &[u8],
+    base: &Url,
+    mut route: impl FnMut(LinkedFile) -> LinkRoute,
+) -> Result<Vec<u8>, PageError> {
+    let (mut output, mut copied, mut base) = (Vec::new(), 0, base.clone());
+    let (mut links, mut processed) = (0, 0);
+    let mut rewrite = |link: Link<'_>| {
+        links += 1;
+        processed += base.as_str().len() + link.target.len();
+        if links > MAX_LINKS {
+            return Err(PageError::Links);
+        }
+        if processed.max(output.len()) > MAX_OUTPUT_BYTES {
+            return Err(PageError::Output);
+        }
+        let (address, fragment) = link.target.split_once('#').unwrap_or((&link.target, ""));
+        let Some(url) = parse_location(&base, address.as_bytes()) else { return Ok(()) };
+        let fragment = fragment_with_hash(fragment, link.hash.as_deref());
+        let link_route = if link.is_base {
+            // The base always leads to the cache, because the rewritten links are relative to it.
+            base = url.clone();
+            LinkRoute::Cache
+        } else {
+            let digest = link.hash.as_deref().and_then(sha256_in).or_else(|| sha256_in(&fragment));
+            route(LinkedFile { url: url.clone(), digest, metadata_digest: link.metadata_digest })
+        };
+        let address = if link_route == LinkRoute::Cache { url.path_on_cache() } else { url.to_string() };
+        let separator = if fragment.is_empty() { "" } else { "#" };
+        output.extend_from_slice(&text[copied..link.place.start]);
+        output.extend_from_slice((link.encode)(&format!("{address}{separator}{fragment}")).as_bytes());
+        copied = link.place.end;
+        Ok(())
+    };
+    if text.trim_ascii_start().starts_with(b"{") {
+        json::visit_links(text, &mut rewrite)?;
+    } else {
+        html::visit_links(text, &mut rewrite)?;
+    }
+    output.extend_from_slice(&text[copied..]);
+    if output.len() > MAX_OUTPUT_BYTES { Err(PageError::Output) } else { Ok(output) }
+}
+
+/// A link on a page, with its position and the function that escapes its replacement.
+struct Link<'t> {
+    place: Range<usize>,
+    target: Cow<'t, str>,
+    /// The hash that the page lists outside the link, as `ALGORITHM=HEX`.
+    hash: Option<String>,
+    metadata_digest: Option<Digest>,
+    /// Whether this is a `<base>` element, to which all later links are relative.
+    is_base: bool,
+    encode: fn(&str) -> String,
+}
+
+/// Puts `hash` at the start of a URL fragment, unless the fragment already has it. pip checks the first hash.
+fn fragment_with_hash(fragment: &str, hash: Option<&str>) -> String {
+    match hash {
+        Some(hash) if fragment.is_empty() => hash.to_owned(),
+        Some(hash) if !fragment.starts_with(hash) => format!("{hash}&{fragment}"),
+        _ => fragment.to_owned(),
+    }
+}
+
+/// Extracts the `sha256=…` parameter from a URL fragment, which may have other parameters too.
+fn sha256_in(fragment: &str) -> Option<Digest> {
+    Digest::from_hex(Algorithm::Sha256, fragment.split('&').find_map(|part| part.strip_prefix("sha256="))?)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,129 @@
+use super::*;
+use crate::redirect::same_server;
+
+const SHA256: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+
+fn page(text: &str) -> (String, Vec<(String, bool)>) {
+    let base = Url::parse("https://index.example.org/simple/a/").unwrap();
+    let mut digests = Vec::new();
+    let page = rewrite_links(text.replace("SHA", SHA256).as_bytes(), &base, |file| {
+        digests.extend(file.digest.map(|digest| (file.url.to_string(), digest.hex() == SHA256)));
+        digests.extend(file.metadata_digest.map(|digest| ("metadata".to_owned(), digest.hex() == SHA256)));
+        LinkRoute::Cache
+    });
+    (String::from_utf8(page.unwrap()).unwrap().replace(SHA256, "SHA"), digests)
+}
+
+#[test]
+fn links_in_unusual_markup_are_rewritten() {
+    for (link, led_back) in [
+        (
+            r#"<a href="https://files.example.org/a-1.whl#sha256=SHA" data-yanked="">a</a>"#,
+            r#"<a href="/HTTPS///files.example.org/a-1.whl#sha256=SHA" data-yanked="">a</a>"#,
+        ),
+        ("<A class=x HREF = '../../f/a-1.whl' >", "<A class=x HREF = '/HTTPS///index.example.org/f/a-1.whl' >"),
+        ("<a href=a-1.whl>x</a>", r#"<a href="/HTTPS///index.example.org/simple/a/a-1.whl">x</a>"#),
+        (r#"<a href="//b.example.org:81/?a=1&amp;b=2">"#, r#"<a href="/HTTPS///b.example.org:81/?a=1&amp;b=2">"#),
+        (r#"<a href="http://b.example.org/a%2B.whl">"#, r#"<a href="/b.example.org/a%2B.whl">"#),
+        (r#"<a data-x="a>b" href="/a.whl">"#, r#"<a data-x="a>b" href="/HTTPS///index.example.org/a.whl">"#),
+        (
+            r#"<base href="https://b.example.org/c/"><a href="a.whl">"#,
+            r#"<base href="/HTTPS///b.example.org/c/"><a href="/HTTPS///b.example.org/c/a.whl">"#,
+        ),
+    ] {
+        assert_eq!(page(link).0, led_back, "{link}");
+    }
+    for same in [
+        r##"<a href="mailto:a@example.org">, <a href="#top">, <a name="x">, <a>, <a href"##,
+        r#"<!-- <a href="/a.whl"> --><abbr href="/a.whl"><link href="/a.css">"#,
+        "<a href=\"/a.whl",
+        "",
+        "< <a",
+    ] {
+        let expected = if same.ends_with("/a.whl") { "<a href=\"/HTTPS///index.example.org/a.whl" } else { same };
+        assert_eq!(page(same), (expected.to_owned(), vec![]), "{same}");
+    }
+}
+
+#[test]
+fn json_page_is_unchanged_except_for_links() {
+    let text = r#"{"meta": {"url": "/x"}, "files": [
+            {"url": "https:\/\/f.example.org/a-1.whl", "hashes": {"sha256": "SHA", "md5": "1"}, "size": 10.50},
+            {"hashes": {}, "url": "../b/a-2.whl", "yanked": "\"url\": {"}], "url": "/y"}"#;
+    let expected = text
+        .replace(r"https:\/\/f.example.org/a-1.whl", "/HTTPS///f.example.org/a-1.whl#sha256=SHA")
+        .replace("../b", "/HTTPS///index.example.org/simple/b");
+    let digests = vec![("https://f.example.org/a-1.whl".to_owned(), true)];
+    assert_eq!(page(text), (expected, digests));
+}
+
+#[test]
+fn json_link_gets_the_preferred_hash_in_its_fragment() {
+    for (fragment, hashes, expected) in [
+        ("", r#""md5": "1", "sha512": "2""#, "#sha512=2"),
+        ("#egg=a", r#""sha256": "SHA""#, "#sha256=SHA&egg=a"),
+        ("#sha256=SHA", r#""sha256": "SHA""#, "#sha256=SHA"),
+        ("", r#""unknown": "1""#, ""),
+    ] {
+        let text = format!(r#"{{"files": [{{"hashes": {{{hashes}}}, "url": "/a.whl{fragment}"}}]}}"#);
+        let link = format!(r#""/HTTPS///index.example.org/a.whl{expected}""#);
+        assert!(page(&text).0.contains(&link), "{text}");
+    }
+}
+
+#[test]
+fn metadata_digest_is_read_in_both_formats() {
+    for text in [
+        r#"<a data-core-metadata="sha256=SHA" href="a.whl"><a data-core-metadata="true" href="b.whl">"#,
+        r#"<a href="a.whl" data-dist-info-metadata="sha256=SHA">"#,
+        r#"{"files": [{"url": "a", "core-metadata": {"sha256": "SHA"}}, {"url": "b", "core-metadata": true}]}"#,
+    ] {
+        assert_eq!(page(text).1, [("metadata".to_owned(), true)], "{text}");
+    }
+}
+
+#[test]
+fn page_beyond_a_limit_is_refused() {
+    let url = Url::parse("https://index.example.org/simple/a/").unwrap();
+    let base = format!("<base href='/{}/'>", "x".repeat(4000));
+    for (text, excess) in [
+        (format!("{{{}", "[".repeat(MAX_JSON_DEPTH)), PageError::Depth),
+        ("<a href=a>".repeat(MAX_LINKS + 1), PageError::Links),
+        // These links add nothing to the output, but the long base counts for each of them.
+        (base + &"<a href=#>".repeat(MAX_OUTPUT_BYTES / 4000), PageError::Output),
+    ] {
+        assert_eq!(rewrite_links(text.as_bytes(), &url, |_| LinkRoute::Cache).err(), Some(excess));
+    }
+}
+
+#[test]
+fn private_page_leads_only_its_own_server_to_the_node() {
+    let index = Url::parse("https://example.org/simple/a/").unwrap();
+    let redirected = Url::parse("https://files.example.org/a/").unwrap();
+    for (base, link, expected) in [
+        (&index, "<a href='a.whl'>", "<a href='/HTTPS///example.org/simple/a/a.whl'>"),
+        (&index, "<a href='https://files.example.org/a.whl#x'>", "<a href='https://files.example.org/a.whl#x'>"),
+        (&index, "<a href='//example.org:8443/a.whl'>", "<a href='https://example.org:8443/a.whl'>"),
+        (&index, "<a href='http://example.org/a.whl'>", "<a href='http://example.org/a.whl'>"),
+        (&redirected, "<a href='a.whl'>", "<a href='https://files.example.org/a/a.whl'>"),
+        (
+            &index,
+            "<base href='//b.example.org/'><a href='a.whl'>",
+            "<base href='/HTTPS///b.example.org/'><a href='https://b.example.org/a.whl'>",
+        ),
+    ] {
+        let route =
+            |file: LinkedFile| if same_server(&index, &file.url) { LinkRoute::Cache } else { LinkRoute::Direct };
+        assert_eq!(String::from_utf8(rewrite_links(link.as_bytes(), base, route).unwrap()).unwrap(), expected);
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn any_text_is_handled(text in "(<a |<base |href=|[\\[\\]{}<>\"'=#:/,]|url|files|\\PC){0,40}") {
+        let base = Url::parse("https://index.example.org/simple/a/").unwrap();
+        for text in [text.clone(), format!("{{{text}"), format!("{{\"files\": [{{{text}")] {
+            rewrite_links(text.as_bytes(), &base, |_| LinkRoute::Cache).unwrap();
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! Recognises secrets in URLs: user names and passwords, keys in query strings, and tokens in paths. Clients never send
+//! such a URL to a node, and logs show it redacted.
+//!
+//! The scripts on clients apply the same rules. `tests/fixtures/private_urls.txt` has test cases for all
+//! implementations.
+
+use std::borrow::Cow;
+
+/// The placeholder that replaces a secret.
+const REDACTED: &str = "***";
+
+/// A query parameter is treated as a secret if its name contains one of these words.
+const SECRET_PARAMETERS: [&str; 9] = ["token", "key", "auth", "passw", "pwd", "sig", "secret", "credential", "session"];
+
+/// The query parameters that select mirrors in the URL of a mirror list or metalink, separated by spaces.
+const MIRROR_LIST_PARAMETERS: &str =
+    "repo arch release version platform section source debug infra content protocol country cc countme";
+
+/// Returns whether `url` must never be sent to a node, because it contains a user name, a token in its path, or a query
+/// string. Any query counts, because a secret in it cannot always be recognised.
+pub fn is_private(url: &str) -> bool {
+    url.contains('?') || has_secret(url)
+}
+
+/// Like [`is_private`], but for the URL of a mirror list or metalink, whose query can select mirrors.
+pub fn is_private_mirror_list(url: &str) -> bool {
+    let selects_mirrors = |parameter: &str| {
+        parameter.split_once('=').is_some_and(|(name, _)| MIRROR_LIST_PARAMETERS.split(' ').any(|known| known == name))
+    };
+    url.split_once('?').is_some_and(|(_, query)| !query.split('&').all(selects_mirrors)) || has_secret(url)
+}
+
+fn has_secret(url: &str) -> bool {
+    redact_url(url.split_once("://").map_or(url, |(_, rest)| rest)).is_some()
+}
+
+/// Redacts all URLs in `text`. Credentials are removed, and anything else that looks like a secret becomes `***`.
+pub fn redact(text: &str) -> Cow<'_, str> {
+    let mut out = String::new();
+    let (mut copied, mut from) = (0, 0);
+    while let Some(start) = text[from..].find("://").map(|at| from + at + 3) {
+        let is_end = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '"' | '<' | '>' | '\\' | '`');
+        let end = text[start..].find(is_end).map_or(text.len(), |len| start + len);
+        let url = text[start..end].trim_end_matches([',', ';', ':', '.', ')']);
+        if let Some(clean) = redact_url(url) {
+            out.push_str(&text[copied..start]);
+            out.push_str(&clean);
+            copied = start + url.len();
+        }
+        from = end;
+    }
+    if copied == 0 {
+        return Cow::Borrowed(text);
+    }
+    out.push_str(&text[copied..]);
+    Cow::Owned(out)
+}
+
+/// Redacts the part of a URL that follows `://`. Returns `None` if it contains no secrets.
+fn redact_url(url: &str) -> Option<String> {
+    let (authority, rest) = url.split_at(url.find(['/', '?', '#']).unwrap_or(url.len()));
+    let host = authority.rsplit('@').next().unwrap_or_default();
+    let (path, query) = rest.split_once('?').map_or((rest, None), |(path, query)| (path, Some(query)));
+    let (clean_path, clean_query) = (redact_path(path), query.and_then(redact_query));
+    if host.len() == authority.len() && clean_path.is_none() && clean_query.is_none() {
+        return None;
+    }
+    let mut clean = host.to_owned();
+    clean += clean_path.as_deref().unwrap_or(path);
+    if let Some(query) = query {
+        clean.push('?');
+        clean += clean_query.as_deref().unwrap_or(query);
+    }
+    Some(clean)
+}
+
+fn redact_path(path: &str) -> Option<String> {
+    let segments: Vec<&str> = path.split('/').collect();
+    let before = |i: usize, back: usize| i.checked_sub(back).map_or("", |i| segments[i]);
+    let is_secret = |i: usize| {
+        let segment = segments[i];
+        // Digests, timestamps and package file names look random but are not secret.
+        let is_public = before(i, 2) == "by-hash"
+            || matches!(before(i, 1), "guids" | "blobstore")
+            || i + 1 == segments.len() && segment.contains('.')
+            || is_timestamp(segment)
+            || segment.starts_with("sha256:");
+        before(i, 1) == "priv" && !segment.is_empty() || !is_public && is_token(segment)
+    };
+    let packages = segments.iter().position(|segment| *segment == "pool").unwrap_or(segments.len());
+    let secrets: Vec<usize> = (0..packages).filter(|i| is_secret(*i)).collect();
+    let segment =
+        |(i, segment): (usize, &&str)| if secrets.contains(&i) { REDACTED.into() } else { (*segment).to_owned() };
+    (!secrets.is_empty()).then(|| segments.iter().enumerate().map(segment).collect::<Vec<_>>().join("/"))
+}
+
+fn redact_query(query: &str) -> Option<String> {
+    if !query.contains('=') {
+        return (!query.is_empty() && query != REDACTED).then(|| REDACTED.into());
+    }
+    let is_secret = |name: &str, value: &str| {
+        let name = name.to_ascii_lowercase();
+        value != REDACTED
+            && !value.is_empty()
+            && (SECRET_PARAMETERS.iter().any(|key| name.contains(key)) || is_token(value))
+    };
+    let mut found = false;
+    let parameter = |parameter: &str| match parameter.split_once('=') {
+        Some((name, value)) if is_secret(name, value) => {
+            found = true;
+            format!("{name}={REDACTED}")
+        }
+        _ => parameter.to_owned(),
+    };
+    let clean: Vec<String> = query.split('&').map(parameter).collect();
+    found.then(|| clean.join("&"))
+}
+
+/// Returns whether `segment` is a timestamp such as `20261224T000000Z`, as used by repository snapshot archives.
+fn is_timestamp(segment: &str) -> bool {
+    let digits = |part: &str, len: usize| part.len() == len && part.bytes().all(|b| b.is_ascii_digit());
+    let parts = segment.strip_suffix('Z').and_then(|rest| rest.split_once('T'));
+    parts.is_some_and(|(day, time)| digits(day, 8) && digits(time, 6))
+}
+
+/// Returns whether `text` looks like a random token: hexadecimal, base32, base64, a UUID or a JSON Web Token.
+fn is_token(text: &str) -> bool {
+    // All of the token formats checked below are at least 8 characters long.
+    if text.len() < 8 {
+        return false;
+    }
+    let run = |is_part: fn(u8) -> bool, len: usize| text.as_bytes().split(|b| !is_part(*b)).any(|run| run.len() >= len);
+    let is_hex = |b: &u8| matches!(b, b'0'..=b'9' | b'a'..=b'f');
+    let is_uuid =
+        |start: &[u8]| start.iter().enumerate().all(|(i, b)| if matches!(i, 8 | 13) { *b == b'-' } else { is_hex(b) });
+    text.starts_with("eyJ")
+        || run(|b| matches!(b, b'A'..=b'Z' | b'2'..=b'7'), 16)
+        || run(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'), 32)
+        || text.as_bytes().windows(14).any(is_uuid)
+        || text
+            .as_bytes()
+            .split(|b| !b.is_ascii_alphanumeric() && !b"_-".contains(b))
+            .any(|run| case_transitions(run) >= 4)
+        || text
+            .as_bytes()
+            .split(|b| !b.is_ascii_alphanumeric())
+            .any(|word| word.len() >= 12 && case_transitions(word) >= 2 && !is_name_with_number(word))
+}
+
+/// Counts transitions from lower case to upper case, and between letters and digits. Such transitions are rare in names
+/// but frequent in random tokens.
+fn case_transitions(word: &[u8]) -> usize {
+    let is_change = |a: u8, b: u8| match a {
+        b'a'..=b'z' => b.is_ascii_uppercase() || b.is_ascii_digit(),
+        b'A'..=b'Z' => b.is_ascii_digit(),
+        b'0'..=b'9' => b.is_ascii_alphabetic(),
+        _ => false,
+    };
+    let (mut count, mut i) = (0, 1);
+    while i < word.len() {
+        let changed = is_change(word[i - 1], word[i]);
+        count += usize::from(changed);
+        // Skip ahead after a transition, so that no character is part of two transitions.
+        i += 1 + usize::from(changed);
+    }
+    count
+}
+
+/// Returns whether `word` is a number between two lower-case words, such as `debian12bookworm`.
+fn is_name_with_number(word: &[u8]) -> bool {
+    let small = |b: &&u8| b.is_ascii_lowercase();
+    let (before, after) = (word.iter().take_while(small).count(), word.iter().rev().take_while(small).count());
+    let number = word.get(before..word.len() - after).unwrap_or_default();
+    before > 0 && after > 0 && !number.is_empty() && number.iter().all(u8::is_ascii_digit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EXAMPLES: &str = include_str!("../../../tests/fixtures/private_urls.txt");
+
+    #[test]
+    fn urls_that_clients_treat_as_private_are_redacted() {
+        for line in EXAMPLES.lines() {
+            let (kind, url) = line.split_once(' ').unwrap();
+            let clean = redact(url);
+            assert_eq!(clean.contains(REDACTED) || clean.len() < url.len(), kind == "private", "{line}: {clean}");
+            assert_eq!(redact(&clean), clean, "once is enough");
+        }
+    }
+
+    #[test]
+    fn secrets_are_redacted_anywhere_in_a_text() {
+        for (text, clean) in [
+            ("https://me:pass@example.org/debian", "https://example.org/debian"),
+            ("https://dl.example.org/hV7sQ2pLx9KdTz4R/acme/deb/", "https://dl.example.org/***/acme/deb/"),
+            ("https://dl.example.org/priv/acme/tools/debian", "https://dl.example.org/priv/***/tools/debian"),
+            (
+                "http://lab1:3142/HTTPS///dl.example.org/priv/x/deb",
+                "http://lab1:3142/HTTPS///dl.example.org/priv/***/deb",
+            ),
+            ("https://example.org/list?repo=a&token=b", "https://example.org/list?repo=a&token=***"),
+            ("https://example.org/p?kS2bQ7", "https://example.org/p?***"),
+            (
+                "url=\"https://example.org/hV7sQ2pLx9KdTz4R\" failed: http://u@example.net/a: gone",
+                "url=\"https://example.org/***\" failed: http://example.net/a: gone",
+            ),
+            ("see https://example.org/priv/é, then ask", "see https://example.org/priv/***, then ask"),
+        ] {
+            assert_eq!(redact(text), clean);
+        }
+        let layer =
+            "https://example.org/v2/a/blobs/sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
+        for text in ["", "://", "http://", "no URL at all: hV7sQ2pLx9KdTz4R", layer] {
+            assert_eq!(redact(text), text);
+        }
+    }
+
+    #[test]
+    fn urls_are_private_as_the_shared_examples_state() {
+        for line in EXAMPLES.lines() {
+            let (kind, url) = line.split_once(' ').unwrap();
+            assert_eq!(is_private(url), kind != "public", "{line}");
+            assert_eq!(is_private_mirror_list(url), matches!(kind, "private" | "query"), "{line}");
+        }
+    }
+}
