@@ -22,6 +22,11 @@ struct ClientArguments {
 enum ClientCommand {
     #[command(flatten)]
     Nodes(crate::nodes::Command),
+    /// Run the local proxy for container tools, pip and Flatpak.
+    ///
+    /// The proxy gets content from a node, verifies its digest, and falls back to the origin. systemd starts it when a
+    /// tool connects. It logs every failure to stderr.
+    Proxy(crate::proxy::Args),
 }
 
 /// Runs the subcommand in `arguments`, which are the words after `imirror client`. Returns the subcommand's exit code,
@@ -37,6 +42,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {
     match command {
         ClientCommand::Nodes(command) => command.run(),
+        ClientCommand::Proxy(args) => crate::proxy::run(args).map(|()| ExitCode::SUCCESS),
     }
 }
 

@@ -2,4 +2,5 @@
 
 pub mod cli;
 pub mod nodes;
+pub mod proxy;
 pub mod scripts;

@@ -6,7 +6,6 @@
 //! in virtual time. There is no async runtime, because a package manager waits for the choice at every run.
 
 mod command;
-mod current;
 mod decision;
 mod fixed;
 mod mdns;
@@ -26,7 +25,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::rand::SystemRandom;
 
 pub use command::Command;
-pub use current::CurrentNode;
 pub use source::Source;
 
 use sockets::Sockets;

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::simulation::key;
 use crate::nodes::state::{State, StateFiles};
-use crate::nodes::{CurrentNode, Query, Route, Source, choose};
+use crate::nodes::{Query, Route, Source, choose};
 
 /// Starts a server that responds with the body that `respond` returns for its own address and the request target.
 fn serve(respond: impl Fn(SocketAddr, &str) -> String + Send + 'static) -> SocketAddr {
@@ -88,17 +88,4 @@ fn fixed_list_is_used_only_if_there_is_no_pin() {
     assert_eq!(route(&directory), Route::Node(node.to_string()));
     fs::write(directory.path().join("site"), "key = damaged").unwrap();
     assert_eq!(route(&directory), Route::NoNode);
-}
-
-#[tokio::test]
-async fn current_node_is_chosen_once_and_replaced_after_a_failure() {
-    let requests = Arc::new(AtomicUsize::new(0));
-    let counter = requests.clone();
-    let first = serve(move |_, _| format!("FindProxyForURL {}", counter.fetch_add(1, Ordering::Relaxed))).to_string();
-    let second = serve(|_, _| "FindProxyForURL".into()).to_string();
-    let current = CurrentNode::fixed(vec![first.clone(), second.clone()]);
-    let chosen = tokio::join!(current.get(Some("https://example.org/a")), current.get(Some("https://example.org/b")));
-    assert_eq!((chosen, requests.load(Ordering::Relaxed)), ((Some(first.clone()), Some(first.clone())), 1));
-    current.report_failure(&first);
-    assert_eq!(current.get(Some("https://example.org/a")).await, Some(second));
 }

@@ -1,0 +1,80 @@
+//! One adapter for each ecosystem. An adapter turns a tool's request into a digest and a URL, and leaves everything else
+//! to the origin. To add an ecosystem, add its file and a line in `ADAPTERS`.
+
+mod checks;
+mod images;
+mod ostree;
+mod python;
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use http::{Method, StatusCode};
+use imirror_common::url::Url;
+
+use super::response::{self, Response};
+use super::{Proxy, Request};
+
+/// The first adapter that claims a request handles it.
+const ADAPTERS: [Adapter; 4] = [checks::ADAPTER, images::ADAPTER, ostree::ADAPTER, python::ADAPTER];
+
+/// The ports with their names, in the order of the socket unit's `ListenStream=` lines.
+const PORTS: [(Port, &str); 2] = [(Port::Main, "main"), (Port::HuggingFace, "huggingface")];
+
+/// The role of a listening socket. A tool whose endpoint cannot have a path needs a port of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Port {
+    Main,
+    HuggingFace,
+}
+
+impl Port {
+    pub(super) fn named(name: &str) -> Option<Self> {
+        PORTS.iter().find(|(_, known)| *known == name).map(|(port, _)| *port)
+    }
+
+    pub(super) fn at_position(index: usize) -> Option<Self> {
+        PORTS.get(index).map(|(port, _)| *port)
+    }
+}
+
+struct Adapter {
+    port: Port,
+    /// Returns whether this adapter handles the request.
+    claims: fn(&Request) -> bool,
+    handle: fn(Arc<Proxy>, Request) -> BoxFuture<'static, Response>,
+}
+
+pub(super) async fn handle(proxy: Arc<Proxy>, port: Port, request: Request) -> Response {
+    let adapter = ADAPTERS.into_iter().find(|adapter| adapter.port == port && (adapter.claims)(&request));
+    match adapter {
+        Some(adapter) => (adapter.handle)(proxy, request).await,
+        None if is_download(&request) => response::empty(StatusCode::NOT_FOUND),
+        None => response::empty(StatusCode::METHOD_NOT_ALLOWED),
+    }
+}
+
+fn is_download(request: &Request) -> bool {
+    matches!(*request.method(), Method::GET | Method::HEAD)
+}
+
+fn path_and_query(request: &Request) -> &str {
+    request.uri().path_and_query().map_or("/", |target| target.as_str())
+}
+
+/// Returns the URL that a path of the form `/HTTPS///HOST/PATH` stands for.
+fn origin_url(path_and_query: &str) -> Option<Url> {
+    Url::parse(&format!("https://{}", path_and_query.strip_prefix("/HTTPS///")?)).ok()
+}
+
+/// Splits the path of `url` into its directories, outermost first, and its file name.
+fn split_path(url: &Url) -> (Vec<&str>, &str) {
+    let mut directories: Vec<&str> = url.path().split('/').skip(1).collect();
+    let name = directories.pop().unwrap_or_default();
+    (directories, name)
+}
+
+/// Returns the length of `url` without its last `segments` path segments, but with the slash before them.
+fn length_without(url: &Url, segments: usize) -> usize {
+    url.as_str().rmatch_indices('/').nth(segments - 1).map_or(url.as_str().len(), |(index, _)| index + 1)
+}

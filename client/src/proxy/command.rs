@@ -1,0 +1,181 @@
+//! The ways to start the local proxy: as `imirror client proxy`, or within the setup.
+
+use std::io::{self, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail};
+use bytes::Bytes;
+use http::{HeaderMap, Method};
+use imirror_common::url::Url;
+use listenfd::ListenFd;
+use tokio::sync::oneshot;
+
+use super::adapters::Port;
+use super::failure::Failure;
+use super::{Proxy, Settings, server};
+
+/// Maximum number of threads for hashing, name lookups and the page cache.
+const MAX_BLOCKING_THREADS: usize = 16;
+
+/// Maximum size of a response for [`fetch_document`], in bytes.
+const MAX_DOCUMENT_BYTES: usize = 4 * 1024 * 1024;
+
+/// The arguments of `imirror client proxy`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// Listen on this loopback address, unless systemd passes sockets (repeatable)
+    #[arg(long, value_name = "[NAME=]ADDRESS", default_value = "127.0.0.1:3143", value_parser = parse_listen_address)]
+    listen: Vec<(Port, SocketAddr)>,
+    /// Use this node instead of those from the setup (repeatable)
+    #[arg(long = "node", value_name = "HOST:PORT")]
+    nodes: Vec<String>,
+    /// Keep index pages in this directory, so that they can be revalidated
+    #[arg(long, value_name = "DIR", env = "CACHE_DIRECTORY", default_value = "/var/cache/imirror-proxy")]
+    cache_dir: PathBuf,
+    /// If started by a socket unit, exit after this many seconds without a connection
+    #[arg(long, value_name = "SECONDS", default_value_t = 900, value_parser = clap::value_parser!(u32).range(1..))]
+    idle_timeout: u32,
+}
+
+fn parse_listen_address(text: &str) -> Result<(Port, SocketAddr), String> {
+    let (port, address) = match text.split_once('=') {
+        Some((name, address)) => (Port::named(name).ok_or(format!("there is no port named {name}"))?, address),
+        None => (Port::Main, text),
+    };
+    let address: SocketAddr = address.parse().map_err(|_| "expected an address such as 127.0.0.1:3143")?;
+    if !address.ip().is_loopback() {
+        return Err("the local proxy serves only this machine; use a loopback address such as 127.0.0.1".into());
+    }
+    Ok((port, address))
+}
+
+/// Runs the local proxy and logs to stderr. Returns only if the proxy was started by a socket unit and has become idle.
+///
+/// # Errors
+/// Fails if an address is in use, or if systemd passes a socket that the proxy cannot use.
+pub fn run(args: Args) -> anyhow::Result<()> {
+    let mut listeners = listeners_from_systemd()?;
+    let idle_timeout = (!listeners.is_empty()).then(|| Duration::from_secs(args.idle_timeout.into()));
+    if listeners.is_empty() {
+        for (port, address) in args.listen {
+            let listener = bind(address)?;
+            // The caller may not be reading the output.
+            let _ = writeln!(io::stdout(), "Listening on {}", listener.local_addr()?);
+            listeners.push((port, listener));
+        }
+    }
+    // The journal adds the time. An error only means that logging is already set up.
+    let _ =
+        tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).with_target(false).without_time().try_init();
+    let proxy = Proxy::new(Settings::of_machine(args.nodes, Some(args.cache_dir)));
+    block_on(server::serve(proxy, listeners, idle_timeout))?.context("the local proxy cannot use its sockets")
+}
+
+/// Serves the main port on `listeners`, with the nodes from the setup and without logging, until the process exits.
+///
+/// # Errors
+/// Fails if the listeners cannot be used.
+pub fn serve_listeners(listeners: Vec<TcpListener>) -> anyhow::Result<()> {
+    let listeners = listeners.into_iter().map(|listener| (Port::Main, listener)).collect();
+    Ok(block_on(server::serve(Proxy::new(Settings::of_machine(Vec::new(), None)), listeners, None))??)
+}
+
+/// Takes the sockets of a socket unit. A socket is identified by its `FileDescriptorName=`, or else by its position.
+fn listeners_from_systemd() -> anyhow::Result<Vec<(Port, TcpListener)>> {
+    let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
+    let mut sockets = ListenFd::from_env();
+    let count = sockets.len();
+    let take = |index: usize| {
+        let port = names.split(':').nth(index).and_then(Port::named).or(Port::at_position(index));
+        match (port, sockets.take_tcp_listener(index)) {
+            (Some(port), Ok(Some(listener))) => Ok((port, listener)),
+            _ => bail!("cannot use socket {} from systemd; run imirror-setup to restore the socket unit", index + 1),
+        }
+    };
+    (0..count).map(take).collect()
+}
+
+fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(address).with_context(|| format!("the local proxy cannot listen on {address}"))
+}
+
+/// Runs `future` on the calling thread. One thread is the fastest for small files, and large ones are hashed on others.
+fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
+        .build()?;
+    let result = runtime.block_on(future);
+    // Do not wait for a name lookup that hangs.
+    runtime.shutdown_background();
+    Ok(result)
+}
+
+/// A local proxy on a thread of this process, for checks where systemd cannot start the service. It stops when dropped.
+#[derive(Debug)]
+pub struct TemporaryProxy {
+    address: SocketAddr,
+    running: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+}
+
+impl TemporaryProxy {
+    /// Starts a proxy on `address`, whose port can be 0. If `nodes` is empty, the nodes from the setup are used.
+    ///
+    /// # Errors
+    /// Fails if the address is in use.
+    pub fn start(address: SocketAddr, nodes: Vec<String>) -> anyhow::Result<Self> {
+        Self::with_settings(address, Settings::of_machine(nodes, None))
+    }
+
+    pub(super) fn with_settings(address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
+        let listener = bind(address)?;
+        let address = listener.local_addr()?;
+        let (stop, stopped) = oneshot::channel();
+        let serve = async move {
+            tokio::select! {
+                _ = server::serve(Proxy::new(settings), vec![(Port::Main, listener)], None) => {}
+                _ = stopped => {}
+            }
+        };
+        // If the proxy cannot run, its port closes, and the caller's check reports that.
+        let thread = thread::Builder::new().name("local proxy".into()).spawn(move || drop(block_on(serve)))?;
+        Ok(Self { address, running: Some((stop, thread)) })
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+}
+
+impl Drop for TemporaryProxy {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.running.take() {
+            drop(stop);
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Requests `url` and reads a response of at most 4 MiB. An HTTPS request uses this machine's proxies and trust store,
+/// and follows redirects. A plain HTTP request, which is meant for a node or the local proxy, does neither.
+///
+/// # Errors
+/// Fails if no complete response arrives within `timeout`. A response with an error status is returned as it is.
+pub fn fetch_document(url: &str, headers: HeaderMap, timeout: Duration) -> anyhow::Result<http::Response<Bytes>> {
+    let url = Url::parse(url)?;
+    let proxy = Proxy::new(Settings::of_machine(Vec::new(), None));
+    let fetch = async {
+        let response = match url.is_https() {
+            true => proxy.http.fetch(Method::GET, &url, headers).await?,
+            false => proxy.http.get_directly(&url, headers).await?,
+        };
+        let mut document = http::Response::new(response.body.read_to_end(MAX_DOCUMENT_BYTES, &proxy.memory).await?);
+        (*document.status_mut(), *document.headers_mut()) = (response.status, response.headers);
+        Ok::<_, Failure>(document)
+    };
+    let result = block_on(async { tokio::time::timeout(timeout, fetch).await })?;
+    Ok(result.map_err(|_| anyhow!("{} did not respond in time", url.authority()))??)
+}

@@ -1,0 +1,93 @@
+//! Why the proxy could not serve a request, and how a tool is made to continue without it.
+
+use std::error::Error;
+
+use http::header::LOCATION;
+use http::{HeaderValue, StatusCode};
+use imirror_common::privacy::redact;
+use imirror_common::url::Url;
+
+use super::response::{self, ERROR, Response, header_text};
+
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct Failure {
+    pub(super) kind: FailureKind,
+    message: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum FailureKind {
+    /// The server could not be reached or verified, or did not begin its response.
+    NoResponse,
+    /// The server responded with an unusable status.
+    Status { status: StatusCode, retry_after: Option<HeaderValue> },
+    /// The response stalled or ended early.
+    Interrupted,
+    /// The content does not match its digest.
+    WrongDigest,
+    /// The content is malformed or exceeds a limit.
+    InvalidContent,
+    /// The proxy has used up its memory budget.
+    Overloaded,
+    /// The request is of a kind that the proxy leaves to the origin. This is routine, and is not logged.
+    Declined,
+}
+
+impl Failure {
+    pub(super) fn new(kind: FailureKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+
+    /// Returns a failure whose message is `context`, followed by `error` and each of its causes.
+    pub(super) fn caused_by(kind: FailureKind, context: String, error: &(dyn Error + 'static)) -> Self {
+        let causes = std::iter::successors(Some(error), |error| (*error).source());
+        Self::new(kind, causes.fold(context, |message, cause| format!("{message}: {cause}")))
+    }
+
+    pub(super) fn declined(reason: &str) -> Self {
+        Self::new(FailureKind::Declined, reason)
+    }
+
+    /// Returns the status with which the server refused the request, if it did.
+    pub(super) fn status(&self) -> Option<StatusCode> {
+        match self.kind {
+            FailureKind::Status { status, .. } => Some(status),
+            _ => None,
+        }
+    }
+
+    /// Logs that the request for `url` ended in `outcome` because of this failure.
+    pub(super) fn log(&self, url: &Url, outcome: &str) {
+        if self.kind != FailureKind::Declined {
+            // The query is left out, because a secret in it cannot always be recognised.
+            let line = format!("{outcome} {}://{}{}: {self}", url.scheme(), url.authority(), url.path());
+            tracing::warn!("{}", redact(&line).replace(char::is_control, "?"));
+        }
+    }
+
+    /// Logs the failure and returns an error response. It has no body, because libostree would prepend that to the file
+    /// from its next server.
+    pub(super) fn into_response(self, url: &Url, status: StatusCode) -> Response {
+        self.log(url, "Cannot serve");
+        self.response(status)
+    }
+
+    /// Logs the failure and redirects the tool to the origin's `url`. The tool then uses its own proxy, certificate
+    /// authorities and credentials.
+    pub(super) fn into_redirect(self, url: &Url) -> Response {
+        let Ok(location) = HeaderValue::try_from(url.as_str()) else {
+            return self.into_response(url, StatusCode::BAD_REQUEST);
+        };
+        self.log(url, "Redirecting the tool to");
+        let mut response = self.response(StatusCode::TEMPORARY_REDIRECT);
+        response.headers_mut().insert(LOCATION, location);
+        response
+    }
+
+    fn response(&self, status: StatusCode) -> Response {
+        let mut response = response::empty(status);
+        response.headers_mut().insert(ERROR, header_text(&redact(&self.message)));
+        response
+    }
+}

@@ -1,0 +1,111 @@
+//! Reads the body of a response, with a timeout for each piece.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body::Body as _;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use imirror_common::url::Url;
+
+use super::pool::Connection;
+use super::with_timeout;
+use crate::proxy::failure::{Failure, FailureKind};
+use crate::proxy::memory::MemoryBudget;
+
+/// How many bytes of an unwanted body are read, and for how long, so that its connection can be reused.
+const MAX_DISCARDED_BYTES: usize = 16 * 1024;
+const DISCARD_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A response body. Its connection is reused if the body is read to its end, and closed otherwise.
+pub(in crate::proxy) struct ResponseBody {
+    url: Url,
+    incoming: Incoming,
+    length: Option<u64>,
+    connection: Option<Connection>,
+    timeout: Duration,
+}
+
+impl ResponseBody {
+    pub(super) fn new(url: Url, incoming: Incoming, connection: Connection, timeout: Duration) -> Self {
+        let mut body =
+            Self { url, length: incoming.size_hint().exact(), incoming, connection: Some(connection), timeout };
+        if body.incoming.is_end_stream() {
+            body.release_connection();
+        }
+        body
+    }
+
+    /// Sets how long the server can be silent.
+    pub(in crate::proxy) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    /// Returns the announced length in bytes.
+    pub(in crate::proxy) fn length(&self) -> Option<u64> {
+        self.length
+    }
+
+    /// Returns the `HOST[:PORT]` that sends this body.
+    pub(in crate::proxy) fn server(&self) -> &str {
+        self.url.authority()
+    }
+
+    /// Returns the next piece, which is never empty, or `None` at the end.
+    pub(in crate::proxy) async fn next_piece(&mut self) -> Result<Option<Bytes>, Failure> {
+        let (url, incoming) = (&self.url, &mut self.incoming);
+        let interrupted = |error: hyper::Error| {
+            let context = format!("the response from {} was interrupted", url.authority());
+            Failure::caused_by(FailureKind::Interrupted, context, &error)
+        };
+        let read = async {
+            while let Some(frame) = incoming.frame().await {
+                if let Some(piece) = frame.map_err(interrupted)?.into_data().ok().filter(|piece| !piece.is_empty()) {
+                    return Ok(Some(piece));
+                }
+            }
+            Ok(None)
+        };
+        let piece = with_timeout(self.timeout, FailureKind::Interrupted, url, read).await?;
+        if piece.is_none() || self.incoming.is_end_stream() {
+            self.release_connection();
+        }
+        Ok(piece)
+    }
+
+    /// Reads the whole body, which counts against `memory` until the result is dropped.
+    pub(in crate::proxy) async fn read_to_end(
+        mut self,
+        max_bytes: usize,
+        memory: &MemoryBudget,
+    ) -> Result<Bytes, Failure> {
+        let (mut bytes, mut reservation) = (Vec::new(), memory.empty_reservation());
+        while let Some(piece) = self.next_piece().await? {
+            if self.length.unwrap_or((bytes.len() + piece.len()) as u64) > max_bytes as u64 {
+                return Err(self.too_long(max_bytes as u64));
+            }
+            reservation.grow(piece.len())?;
+            bytes.extend_from_slice(&piece);
+        }
+        Ok(reservation.attach_to(bytes))
+    }
+
+    pub(in crate::proxy) fn too_long(&self, max_bytes: u64) -> Failure {
+        Failure::new(
+            FailureKind::InvalidContent,
+            format!("the response from {} exceeds {max_bytes} bytes", self.server()),
+        )
+    }
+
+    /// Drops an unwanted body, but keeps its connection if the body is short.
+    pub(in crate::proxy) async fn discard(self) {
+        let budget = MemoryBudget::new(MAX_DISCARDED_BYTES);
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, self.read_to_end(MAX_DISCARDED_BYTES, &budget)).await;
+    }
+
+    fn release_connection(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            connection.release();
+        }
+    }
+}

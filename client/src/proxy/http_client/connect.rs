@@ -1,0 +1,169 @@
+//! Opens connections. An origin is reached through the machine's proxy if it has one. Otherwise it is reached directly
+//! or, on a machine without internet access, through a node's CONNECT tunnel. The origin's certificate is always
+//! verified here.
+
+use std::error::Error;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::select_ok;
+use http::Uri;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use hyper_util::rt::TokioIo;
+use imirror_common::certificates::client_config;
+use imirror_common::url::Url;
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+use tokio_rustls::TlsConnector;
+use tower_service::Service;
+
+use super::with_timeout;
+use crate::proxy::failure::{Failure, FailureKind};
+use crate::proxy::node_choice::NodeChoice;
+use crate::proxy::response::Body;
+use crate::proxy::spawn;
+
+/// Timeout for connecting on the LAN. It allows for one lost SYN, which Linux repeats after a second.
+const LAN_CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Timeout for connecting to an origin, including TLS. pip gives up after 15 seconds, and must be redirected earlier.
+const ORIGIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a direct connection is tried before a tunnel is tried as well. Without internet access, connection attempts
+/// often hang instead of failing.
+const TUNNEL_DELAY: Duration = Duration::from_secs(2);
+
+/// For this long after a tunnel was needed, tunnels are tried without the delay.
+const TUNNEL_PREFERENCE: Duration = Duration::from_secs(60);
+
+/// How long sent data can remain unacknowledged before a connection is considered dead.
+const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Maximum size of a connection's buffers, and so of a response's headers, in bytes.
+const MAX_BUFFER_BYTES: usize = 256 * 1024;
+
+type ConnectError = Box<dyn Error + Send + Sync>;
+
+pub(in crate::proxy) struct Connector {
+    tcp: HttpConnector,
+    upstream_proxies: Matcher,
+    nodes: Arc<NodeChoice>,
+    tunnel_needed_at: Mutex<Option<Instant>>,
+    fixed_tls: Option<Arc<ClientConfig>>,
+    /// The configuration for the machine's trust store, which is loaded on first use.
+    machine_tls: tokio::sync::Mutex<Option<Arc<ClientConfig>>>,
+}
+
+impl Connector {
+    pub(in crate::proxy) fn new(
+        upstream_proxies: Matcher,
+        fixed_tls: Option<Arc<ClientConfig>>,
+        nodes: Arc<NodeChoice>,
+    ) -> Self {
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT));
+        let (tunnel_needed_at, machine_tls) = Default::default();
+        Self { tcp, upstream_proxies, nodes, tunnel_needed_at, fixed_tls, machine_tls }
+    }
+
+    /// Connects to the server of `url`, which is an origin if it uses HTTPS, and on the LAN otherwise.
+    pub(super) async fn connect(&self, url: &Url) -> Result<SendRequest<Body>, Failure> {
+        let connect = async {
+            let server: Uri = format!("{}://{}/", url.scheme(), url.authority()).parse()?;
+            if url.is_https() {
+                let (stream, tls) = tokio::try_join!(self.reach_origin(&server), self.tls_config())?;
+                let stream =
+                    TlsConnector::from(tls).connect(ServerName::try_from(url.host().to_owned())?, stream).await;
+                if stream.is_err() {
+                    // Reload the trust store next time, in case the administrator adds a certificate authority.
+                    *self.machine_tls.lock().await = None;
+                }
+                start_http(stream?).await
+            } else {
+                start_http(self.connect_directly(&server).await?).await
+            }
+        };
+        let connect = connect.map(|result: Result<_, ConnectError>| {
+            let context = || format!("cannot connect to {}", url.authority());
+            result.map_err(|error| Failure::caused_by(FailureKind::NoResponse, context(), &*error))
+        });
+        let timeout = if url.is_https() { ORIGIN_CONNECT_TIMEOUT } else { LAN_CONNECT_TIMEOUT };
+        // Boxing keeps this large and rarely needed future out of every request.
+        with_timeout(timeout, FailureKind::NoResponse, url, connect.boxed()).await
+    }
+
+    async fn reach_origin(&self, origin: &Uri) -> Result<TcpStream, ConnectError> {
+        // If the machine's proxy refuses an origin, no node is used to get around it.
+        if let Some(proxy) = self.upstream_proxies.intercept(origin) {
+            let context = |error: ConnectError| {
+                Failure::caused_by(FailureKind::NoResponse, format!("through the proxy {}", proxy.uri()), &*error)
+            };
+            return Ok(self.tunnel_through_proxy(&proxy, origin).await.map_err(context)?);
+        }
+        let prefers_tunnel = self.tunnel_needed_at.lock().is_some_and(|time| time.elapsed() < TUNNEL_PREFERENCE);
+        let mut direct = pin!(self.connect_directly(origin));
+        let tunnel = async {
+            let node = self.nodes.get(None).await?;
+            let stream =
+                Tunnel::new(format!("http://{}/", node.address()).parse()?, self.tcp.clone()).call(origin.clone());
+            let stream = stream.await?.into_inner();
+            if !prefers_tunnel {
+                *self.tunnel_needed_at.lock() = Some(Instant::now());
+            }
+            Ok::<_, ConnectError>(stream)
+        };
+        match timeout(if prefers_tunnel { Duration::ZERO } else { TUNNEL_DELAY }, &mut direct).await {
+            Ok(Ok(stream)) => Ok(stream),
+            Ok(Err(error)) => tunnel.await.map_err(|_| error),
+            Err(_) => Ok(select_ok([direct.boxed(), tunnel.boxed()]).await?.0),
+        }
+    }
+
+    async fn tunnel_through_proxy(&self, proxy: &Intercept, origin: &Uri) -> Result<TcpStream, ConnectError> {
+        if proxy.uri().scheme_str() != Some("http") {
+            return Err("only http:// proxies are supported".into());
+        }
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp.clone());
+        if let Some(credentials) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(credentials.clone());
+        }
+        Ok(tunnel.call(origin.clone()).await?.into_inner())
+    }
+
+    async fn connect_directly(&self, server: &Uri) -> Result<TcpStream, ConnectError> {
+        Ok(self.tcp.clone().call(server.clone()).await?.into_inner())
+    }
+
+    async fn tls_config(&self) -> Result<Arc<ClientConfig>, ConnectError> {
+        let mut loaded = self.machine_tls.lock().await;
+        if let Some(config) = self.fixed_tls.as_ref().or(loaded.as_ref()) {
+            return Ok(config.clone());
+        }
+        let load = || client_config(rustls_native_certs::load_native_certs().certs);
+        let config = tokio::task::spawn_blocking(load).await??;
+        let config =
+            config.ok_or("this machine has no trusted CA certificates; install the package ca-certificates")?;
+        Ok(loaded.insert(config).clone())
+    }
+}
+
+async fn start_http(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> Result<SendRequest<Body>, ConnectError> {
+    let handshake = http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(stream));
+    let (sender, connection) = handshake.await?;
+    // The request that is using the connection gets its errors.
+    spawn(connection.map(drop));
+    Ok(sender)
+}

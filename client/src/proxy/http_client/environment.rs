@@ -1,0 +1,41 @@
+//! Finds the proxies that the administrator has configured for this machine.
+
+use hyper_util::client::proxy::matcher::Matcher;
+
+/// Reads the proxy variables from the environment, or else from /etc/environment, which systemd and sudo do not apply.
+pub(in crate::proxy) fn upstream_proxies_of_machine() -> Matcher {
+    upstream_proxies(|name| std::env::var(name).ok(), &std::fs::read_to_string("/etc/environment").unwrap_or_default())
+}
+
+fn upstream_proxies(environment: impl Fn(&str) -> Option<String>, file: &str) -> Matcher {
+    let in_file = |name: &str| {
+        let assignments = file.lines().filter_map(|line| line.trim().trim_start_matches("export ").split_once('='));
+        let mut values = assignments.filter(|(key, _)| key.trim() == name).map(|(_, value)| value);
+        values.next_back().map(|value| value.trim().trim_matches(['"', '\'']).to_owned())
+    };
+    let value = |name: &str| {
+        let upper_case = name.to_ascii_uppercase();
+        let value = environment(name).or_else(|| environment(&upper_case));
+        value.or_else(|| in_file(name)).or_else(|| in_file(&upper_case)).unwrap_or_default()
+    };
+    Matcher::builder().all(value("all_proxy")).https(value("https_proxy")).no(value("no_proxy")).build()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn environment_takes_precedence_over_the_file() {
+        let file = "# https_proxy=http://old.example.org\nexport HTTPS_PROXY=\"http://file.example.org:3128\"\n\
+            no_proxy=.internal.example.org\n";
+        let proxy_for = |variable: Option<&str>, origin: &str| {
+            let proxies = upstream_proxies(|name| variable.filter(|_| name == "https_proxy").map(String::from), file);
+            proxies.intercept(&origin.parse().unwrap()).map(|proxy| proxy.uri().to_string())
+        };
+        assert_eq!(proxy_for(None, "https://example.org").unwrap(), "http://file.example.org:3128/");
+        assert_eq!(proxy_for(Some("own.example.org:80"), "https://example.org").unwrap(), "http://own.example.org:80/");
+        assert_eq!(proxy_for(Some(""), "https://example.org"), None);
+        assert_eq!(proxy_for(None, "https://index.internal.example.org"), None);
+    }
+}

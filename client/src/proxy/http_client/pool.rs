@@ -1,0 +1,98 @@
+//! Keeps idle connections. Their total number is limited, however many servers there are.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::client::conn::http1::SendRequest;
+use imirror_common::url::Url;
+use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::proxy::response::Body;
+
+/// Maximum number of idle connections. uv downloads up to 50 files at once.
+const MAX_IDLE_CONNECTIONS: usize = 64;
+
+/// How long to wait for a connection that is still finishing its previous exchange.
+const READY_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The idle connections, with the least recently used first.
+#[derive(Default)]
+pub(super) struct Pool(Mutex<VecDeque<IdleConnection>>);
+
+struct IdleConnection {
+    server: String,
+    sender: SendRequest<Body>,
+    since: Duration,
+}
+
+/// A connection that is in use. It is closed if it is dropped instead of released.
+pub(super) struct Connection {
+    server: String,
+    pub(super) sender: SendRequest<Body>,
+    pool: Arc<Pool>,
+}
+
+impl Connection {
+    pub(super) fn new(url: &Url, sender: SendRequest<Body>, pool: &Arc<Pool>) -> Self {
+        Self { server: server_of(url), sender, pool: pool.clone() }
+    }
+
+    /// Makes the connection available to other requests.
+    pub(super) fn release(self) {
+        let mut idle = self.pool.0.lock();
+        if idle.len() == MAX_IDLE_CONNECTIONS {
+            idle.pop_front();
+        }
+        idle.push_back(IdleConnection { server: self.server, sender: self.sender, since: time_since_boot() });
+    }
+}
+
+impl Pool {
+    /// Returns an open connection to the server of `url` that has been idle for less than `max_idle_time`.
+    pub(super) async fn take(self: &Arc<Self>, url: &Url, max_idle_time: Duration) -> Option<Connection> {
+        let server = server_of(url);
+        loop {
+            let mut sender = self.remove(&server, time_since_boot().saturating_sub(max_idle_time))?;
+            if let Ok(Ok(())) = tokio::time::timeout(READY_TIMEOUT, sender.ready()).await {
+                return Some(Connection { server, sender, pool: self.clone() });
+            }
+        }
+    }
+
+    fn remove(&self, server: &str, used_after: Duration) -> Option<SendRequest<Body>> {
+        let mut idle = self.0.lock();
+        let index = idle.iter().rposition(|connection| connection.server == server)?;
+        idle.remove(index).filter(|connection| connection.since > used_after).map(|connection| connection.sender)
+    }
+}
+
+fn server_of(url: &Url) -> String {
+    format!("{}://{}", url.scheme(), url.authority())
+}
+
+/// Reads a clock that keeps running while the machine is suspended, which `Instant` does not.
+fn time_since_boot() -> Duration {
+    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper_util::rt::TokioIo;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn old_and_surplus_connections_are_not_reused() {
+        let pool = Arc::<Pool>::default();
+        let url = |number: usize| Url::parse(&format!("https://{number}.example.org/")).unwrap();
+        for number in 0..=MAX_IDLE_CONNECTIONS {
+            let (sender, _) = hyper::client::conn::http1::handshake(TokioIo::new(tokio::io::empty())).await.unwrap();
+            Connection::new(&url(number), sender, &pool).release();
+        }
+        let is_reused = |number, used_after| pool.remove(&server_of(&url(number)), used_after).is_some();
+        assert!(!is_reused(0, Duration::ZERO) && is_reused(1, Duration::ZERO));
+        assert!(!is_reused(2, time_since_boot()));
+    }
+}

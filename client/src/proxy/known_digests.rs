@@ -1,0 +1,75 @@
+//! Remembers the digests that index pages and other metadata list, because a tool's request for a file names none.
+
+use std::collections::HashMap;
+
+use imirror_common::digest::{Algorithm, Digest};
+use imirror_common::url::{KeyHash, Url};
+use parking_lot::Mutex;
+
+/// The number of files in each of the two generations. Together they take about 13 MiB.
+const GENERATION_SIZE: usize = 100_000;
+
+/// The SHA-256 of a file, or `None` if different ones have been listed.
+type Entry = Option<[u8; 32]>;
+
+/// The SHA-256 digests of the files that were listed most recently.
+#[derive(Default)]
+pub(super) struct KnownDigests(Mutex<Generations>);
+
+#[derive(Default)]
+struct Generations {
+    current: HashMap<KeyHash, Entry>,
+    previous: HashMap<KeyHash, Entry>,
+}
+
+impl Generations {
+    fn get(&self, key: &KeyHash) -> Option<Entry> {
+        self.current.get(key).or_else(|| self.previous.get(key)).copied()
+    }
+}
+
+impl KnownDigests {
+    /// Records that metadata lists `url` with this SHA-256 digest, or without one.
+    ///
+    /// Any local user can request a page that lists another server's files. If two listings disagree, neither is
+    /// trusted, and the file bypasses the cache.
+    pub(super) fn record(&self, url: &Url, sha256: Option<&Digest>) {
+        let (key, listed) = (url.key_hash(), sha256.and_then(|digest| digest.bytes().try_into().ok()));
+        let mut generations = self.0.lock();
+        let is_consistent = generations.get(&key).is_none_or(|known| known == listed);
+        if generations.current.len() >= GENERATION_SIZE {
+            generations.previous = std::mem::take(&mut generations.current);
+        }
+        generations.current.insert(key, listed.filter(|_| is_consistent));
+    }
+
+    pub(super) fn get(&self, url: &Url) -> Option<Digest> {
+        Digest::new(Algorithm::Sha256, &self.0.lock().get(&url.key_hash())??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn url(number: usize) -> Url {
+        Url::parse(&format!("https://example.org/{number}")).unwrap()
+    }
+
+    #[test]
+    fn contradicted_digest_is_never_used_again() {
+        let (digests, [one, other]) =
+            (KnownDigests::default(), [1, 2].map(|n| Digest::new(Algorithm::Sha256, &[n; 32])));
+        for (listed, known) in [(&one, &one), (&one, &one), (&other, &None), (&other, &None)] {
+            digests.record(&url(0), listed.as_ref());
+            assert_eq!(digests.get(&url(0)), *known);
+        }
+    }
+
+    #[test]
+    fn oldest_digests_are_evicted() {
+        let (digests, digest) = (KnownDigests::default(), Digest::new(Algorithm::Sha256, &[1; 32]));
+        (0..=2 * GENERATION_SIZE).for_each(|number| digests.record(&url(number), digest.as_ref()));
+        assert_eq!([0, GENERATION_SIZE].map(|number| digests.get(&url(number))), [None, digest]);
+    }
+}

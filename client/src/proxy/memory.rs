@@ -1,0 +1,79 @@
+//! Limits the memory that all buffered content takes together.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::failure::{Failure, FailureKind};
+
+/// A number of bytes from which requests reserve their buffers. Nothing waits for memory, so nothing can deadlock.
+pub(super) struct MemoryBudget(Arc<Semaphore>);
+
+/// Bytes taken from a [`MemoryBudget`]. They are returned on drop.
+pub(super) struct Reservation {
+    budget: Arc<Semaphore>,
+    taken: Option<OwnedSemaphorePermit>,
+}
+
+impl MemoryBudget {
+    pub(super) fn new(bytes: usize) -> Self {
+        Self(Arc::new(Semaphore::new(bytes)))
+    }
+
+    pub(super) fn empty_reservation(&self) -> Reservation {
+        Reservation { budget: self.0.clone(), taken: None }
+    }
+
+    /// Counts `buffer` against the budget until the returned bytes are dropped.
+    pub(super) fn admit(&self, buffer: Vec<u8>) -> Result<Bytes, Failure> {
+        let mut reservation = self.empty_reservation();
+        reservation.grow(buffer.len())?;
+        Ok(reservation.attach_to(buffer))
+    }
+}
+
+impl Reservation {
+    pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
+        let more = u32::try_from(bytes).ok().and_then(|bytes| self.budget.clone().try_acquire_many_owned(bytes).ok());
+        let more = more.ok_or_else(|| Failure::new(FailureKind::Overloaded, "the local proxy's buffers are full"))?;
+        match &mut self.taken {
+            Some(taken) => taken.merge(more),
+            None => self.taken = Some(more),
+        }
+        Ok(())
+    }
+
+    pub(super) fn release(&mut self) {
+        self.taken = None;
+    }
+
+    /// Keeps this reservation until the returned bytes are dropped.
+    pub(super) fn attach_to(self, mut buffer: Vec<u8>) -> Bytes {
+        struct ReservedBuffer {
+            buffer: Vec<u8>,
+            _reservation: Reservation,
+        }
+        impl AsRef<[u8]> for ReservedBuffer {
+            fn as_ref(&self) -> &[u8] {
+                &self.buffer
+            }
+        }
+        buffer.shrink_to_fit();
+        Bytes::from_owner(ReservedBuffer { buffer, _reservation: self })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_available_again_after_the_last_slice_is_dropped() {
+        let budget = MemoryBudget::new(10);
+        let slice = budget.admit(vec![0; 8]).unwrap().slice(..1);
+        assert_eq!(budget.admit(vec![0; 3]).unwrap_err().kind, FailureKind::Overloaded);
+        drop(slice);
+        assert!(budget.admit(vec![0; 10]).is_ok());
+    }
+}

@@ -1,0 +1,115 @@
+//! The local proxy, through which container tools, Python installers and OSTree download.
+//!
+//! An adapter learns from the origin, over HTTPS, which digest a tool needs. [`deliver`] then streams that content from
+//! a node and verifies it, and continues from the origin if the node fails. A tool never talks to a node itself.
+
+mod adapters;
+mod command;
+mod deliver;
+mod failure;
+mod hold_back;
+mod http_client;
+mod known_digests;
+mod memory;
+mod node_choice;
+mod page_cache;
+mod registry_tokens;
+mod relay;
+mod response;
+mod server;
+mod verifier;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper_util::client::proxy::matcher::Matcher;
+use rustls::ClientConfig;
+use tokio::sync::Semaphore;
+
+pub use command::{Args, TemporaryProxy, fetch_document, run, serve_listeners};
+
+use self::http_client::{Connector, HttpClient};
+use self::known_digests::KnownDigests;
+use self::memory::MemoryBudget;
+use self::node_choice::NodeChoice;
+use self::page_cache::PageCache;
+use self::registry_tokens::RegistryTokens;
+use crate::nodes::Source;
+
+/// How long a node can be silent before a download continues from the origin. Some tools give up after ten seconds.
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Memory for all content that is held back, and for all index pages that are being received or sent.
+const MAX_BUFFERED_BYTES: usize = 160 * 1024 * 1024;
+
+/// Maximum number of requests that run without a tool waiting for them.
+const MAX_BACKGROUND_REQUESTS: usize = 4;
+
+/// A request from a tool.
+type Request = http::Request<hyper::body::Incoming>;
+
+/// What the proxy takes from its command line and its machine.
+struct Settings {
+    nodes: Source,
+    /// The directory for index pages. Without one, they are downloaded again for each request.
+    cache_dir: Option<PathBuf>,
+    /// The proxies through which this machine reaches origins.
+    upstream_proxies: Matcher,
+    /// The TLS configuration, if it is not to be built from the machine's trust store.
+    tls: Option<Arc<ClientConfig>>,
+    node_timeout: Duration,
+}
+
+impl Settings {
+    /// Returns this machine's settings. If `nodes` is empty, the nodes that the setup script has installed are used.
+    fn of_machine(nodes: Vec<String>, cache_dir: Option<PathBuf>) -> Self {
+        Self {
+            nodes: if nodes.is_empty() { Source::Installed } else { Source::Fixed(nodes) },
+            cache_dir,
+            upstream_proxies: http_client::upstream_proxies_of_machine(),
+            tls: None,
+            node_timeout: NODE_TIMEOUT,
+        }
+    }
+}
+
+/// The state that all connections share.
+struct Proxy {
+    http: HttpClient,
+    nodes: Arc<NodeChoice>,
+    node_timeout: Duration,
+    tokens: RegistryTokens,
+    digests: KnownDigests,
+    pages: PageCache,
+    memory: MemoryBudget,
+    /// One permit for parsing a document in memory, which can take several times the document's size.
+    parsing: Arc<Semaphore>,
+    background_requests: Arc<Semaphore>,
+}
+
+impl Proxy {
+    fn new(settings: Settings) -> Arc<Self> {
+        let nodes = NodeChoice::new(settings.nodes);
+        Arc::new(Self {
+            http: HttpClient::new(Connector::new(settings.upstream_proxies, settings.tls, nodes.clone())),
+            nodes,
+            node_timeout: settings.node_timeout,
+            tokens: RegistryTokens::default(),
+            digests: KnownDigests::default(),
+            pages: PageCache::new(settings.cache_dir),
+            memory: MemoryBudget::new(MAX_BUFFERED_BYTES),
+            parsing: Arc::new(Semaphore::new(1)),
+            background_requests: Arc::new(Semaphore::new(MAX_BACKGROUND_REQUESTS)),
+        })
+    }
+}
+
+/// Runs `task` until it ends or the proxy stops.
+#[expect(clippy::disallowed_methods, reason = "the proxy owns its runtime, and its tasks end with it")]
+fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(task);
+}
+
+#[cfg(test)]
+mod tests;

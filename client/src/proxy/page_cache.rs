@@ -1,0 +1,160 @@
+//! Keeps index pages on disk, so that they can be revalidated. pip caches nothing that it gets over plain HTTP, and the
+//! proxy exits when it is idle. A cached page is never served without the index's confirmation.
+//!
+//! A file consists of the SHA-256 of the rest, a [`PageHeaders`] as one line of JSON, and the page as it was received.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use imirror_common::url::KeyHash;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
+use rustix::fs::{Timespec, Timestamps, UTIME_NOW};
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use super::memory::MemoryBudget;
+
+/// The size to which the cache is reduced, and the largest file in it, in bytes.
+const MAX_CACHE_BYTES: u64 = 128 * 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
+
+/// Every file counts as at least this many bytes, which also limits the number of files.
+const MIN_FILE_BYTES: u64 = 32 * 1024;
+
+/// The cache is reduced at the first write, and again whenever this many bytes have been written.
+const EVICTION_INTERVAL_BYTES: u64 = 8 * 1024 * 1024;
+
+/// What is kept of a page's response besides its body.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PageHeaders {
+    /// The URL after all redirects, to which the page's links are relative.
+    pub(super) url: String,
+    pub(super) etag: Option<String>,
+    pub(super) content_type: Option<String>,
+    pub(super) cache_control: Option<String>,
+    pub(super) is_gzip: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Page {
+    pub(super) headers: PageHeaders,
+    pub(super) body: Bytes,
+}
+
+pub(super) struct PageCache {
+    directory: Option<PathBuf>,
+    written_since_eviction: AtomicU64,
+}
+
+impl PageCache {
+    pub(super) fn new(directory: Option<PathBuf>) -> Self {
+        Self { directory, written_since_eviction: AtomicU64::new(EVICTION_INTERVAL_BYTES) }
+    }
+
+    /// Returns the page that is cached under `key`, unless it is missing or damaged.
+    pub(super) async fn load(&self, key: KeyHash, memory: &MemoryBudget) -> Option<Page> {
+        let (path, mut reservation) = (self.directory.as_ref()?.join(file_name(key)), memory.empty_reservation());
+        let read = move || {
+            let (file, mut bytes) = (File::open(path).ok()?, Vec::new());
+            let length = file.metadata().ok()?.len().min(MAX_FILE_BYTES);
+            reservation.grow(usize::try_from(length).ok()?).ok()?;
+            // Eviction goes by the modification time.
+            let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+            let _ = rustix::fs::futimens(&file, &Timestamps { last_access: now, last_modification: now });
+            file.take(length).read_to_end(&mut bytes).ok()?;
+            decode(&reservation.attach_to(bytes))
+        };
+        spawn_blocking(read).await.ok()?
+    }
+
+    /// Caches `page` under `key`. This blocks. A failure is logged, and only costs a download.
+    pub(super) fn store(&self, key: KeyHash, page: &Page) {
+        let size = (page.body.len() as u64).max(MIN_FILE_BYTES);
+        let Some(directory) = self.directory.as_ref().filter(|_| size < MAX_FILE_BYTES) else { return };
+        if self.written_since_eviction.fetch_add(size, Ordering::Relaxed) >= EVICTION_INTERVAL_BYTES {
+            self.written_since_eviction.store(0, Ordering::Relaxed);
+            evict(directory, MAX_CACHE_BYTES);
+        }
+        if let Err(error) = write_file(directory, key, page) {
+            tracing::warn!("Cannot cache an index page in {}: {error}", directory.display());
+        }
+    }
+}
+
+/// The ending of the cache's files. Eviction deletes no others.
+const SUFFIX: &str = ".imirror-page";
+
+fn file_name(key: KeyHash) -> String {
+    format!("{key:?}{SUFFIX}")
+}
+
+fn write_file(directory: &Path, key: KeyHash, page: &Page) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    let headers = serde_json::to_string(&page.headers)? + "\n";
+    let mut checksum = Context::new(&SHA256);
+    checksum.update(headers.as_bytes());
+    checksum.update(&page.body);
+    let mut file = tempfile::Builder::new().suffix(SUFFIX).tempfile_in(directory)?;
+    [checksum.finish().as_ref(), headers.as_bytes(), &page.body].iter().try_for_each(|part| file.write_all(part))?;
+    file.persist(directory.join(file_name(key)))?;
+    Ok(())
+}
+
+fn decode(file: &Bytes) -> Option<Page> {
+    let (checksum, rest) = file.split_at_checked(SHA256_OUTPUT_LEN)?;
+    let end = rest.iter().position(|byte| *byte == b'\n').filter(|_| digest(&SHA256, rest).as_ref() == checksum)?;
+    Some(Page { headers: serde_json::from_slice(&rest[..end]).ok()?, body: file.slice(SHA256_OUTPUT_LEN + end + 1..) })
+}
+
+/// Deletes the least recently used pages until the rest take at most `max_bytes`.
+fn evict(directory: &Path, max_bytes: u64) {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let pages = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(SUFFIX)).filter_map(|entry| {
+        let metadata = entry.metadata().ok()?;
+        Some((metadata.modified().ok()?, metadata.len().max(MIN_FILE_BYTES), entry.path()))
+    });
+    let mut pages: Vec<_> = pages.collect();
+    pages.sort_unstable();
+    let mut total = 0;
+    for (_, size, path) in pages.into_iter().rev() {
+        total += size;
+        if total > max_bytes {
+            // A file that cannot be deleted is tried again at the next eviction.
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn damaged_and_least_recently_used_pages_are_dropped() {
+        let (directory, memory) = (tempfile::tempdir().unwrap(), MemoryBudget::new(1000));
+        let cache = PageCache::new(Some(directory.path().to_owned()));
+        let url = "https://example.org/".to_owned();
+        let headers = PageHeaders { url, etag: None, content_type: None, cache_control: None, is_gzip: false };
+        let page = Page { headers, body: Bytes::from("a\nb") };
+        let keys = [0, 1, 2].map(|number| KeyHash([number; 16]));
+        let path = |index: usize| directory.path().join(file_name(keys[index]));
+        for (index, key) in keys.into_iter().enumerate() {
+            cache.store(key, &page);
+            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(index as u64);
+            File::open(path(index)).unwrap().set_modified(time).unwrap();
+        }
+        assert_eq!(cache.load(keys[0], &memory).await, Some(page));
+        fs::write(directory.path().join("other"), "").unwrap();
+        evict(directory.path(), 2 * MIN_FILE_BYTES);
+        assert_eq!([0, 1, 2].map(|index| path(index).exists()), [true, false, true]);
+        assert!(directory.path().join("other").exists());
+        fs::write(path(2), [fs::read(path(2)).unwrap(), b"x".to_vec()].concat()).unwrap();
+        assert_eq!(cache.load(keys[2], &memory).await, None);
+    }
+}

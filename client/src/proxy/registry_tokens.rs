@@ -1,0 +1,71 @@
+//! Anonymous requests to origins, with the tokens that container registries require even for public images.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_common::registry::{MAX_TOKEN_RESPONSE_BYTES, RegistryPath, TOKEN_TIMEOUT, Token, TokenServer};
+use imirror_common::url::{KeyHash, Url};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::Proxy;
+use super::failure::{Failure, FailureKind};
+use super::http_client::{UpstreamResponse, with_timeout};
+
+/// Maximum number of cached tokens. With `MAX_TOKEN_RESPONSE_BYTES`, this limits their memory to 16 MiB.
+const MAX_TOKENS: usize = 64;
+
+/// The longest time for which a token is cached.
+const MAX_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+
+/// The token for each repository, and when it expires.
+#[derive(Default)]
+pub(super) struct RegistryTokens(Mutex<HashMap<KeyHash, (HeaderValue, Instant)>>);
+
+impl RegistryTokens {
+    fn get(&self, repository: KeyHash) -> Option<HeaderValue> {
+        self.0.lock().get(&repository).filter(|(_, expiry)| Instant::now() < *expiry).map(|(token, _)| token.clone())
+    }
+
+    fn insert(&self, repository: KeyHash, token: &Token) {
+        let mut tokens = self.0.lock();
+        if tokens.len() >= MAX_TOKENS {
+            tokens.clear();
+        }
+        tokens.insert(repository, (token.bearer.clone(), Instant::now() + token.lifetime.min(MAX_TOKEN_LIFETIME)));
+    }
+}
+
+impl Proxy {
+    /// Sends a request without a body to an origin and follows redirects. If a registry requires a token, an anonymous
+    /// one is obtained, so a returned 401 means that the content requires an account.
+    pub(super) async fn fetch_anonymously(
+        &self,
+        method: Method,
+        url: &Url,
+        mut headers: HeaderMap,
+    ) -> Result<UpstreamResponse, Failure> {
+        let Some(path) = RegistryPath::parse(url.path()) else { return self.http.fetch(method, url, headers).await };
+        let repository = KeyHash::of(format!("{}/{}", url.authority(), path.repository).as_bytes());
+        headers.extend(self.tokens.get(repository).map(|token| (AUTHORIZATION, token)));
+        let response = self.http.fetch(method.clone(), url, headers.clone()).await?;
+        let server = TokenServer::from_headers(url, &response.headers);
+        let Some(server) = server.filter(|_| response.status == StatusCode::UNAUTHORIZED) else { return Ok(response) };
+        response.body.discard().await;
+        let token_url = server.url_for(path.repository);
+        let token =
+            with_timeout(TOKEN_TIMEOUT, FailureKind::NoResponse, &token_url, self.fetch_token(&token_url)).await?;
+        self.tokens.insert(repository, &token);
+        headers.insert(AUTHORIZATION, token.bearer);
+        self.http.fetch(method, url, headers).await
+    }
+
+    async fn fetch_token(&self, url: &Url) -> Result<Token, Failure> {
+        let response = self.http.fetch(Method::GET, url, HeaderMap::new()).await?.require(StatusCode::OK).await?;
+        let text = response.body.read_to_end(MAX_TOKEN_RESPONSE_BYTES, &self.memory).await?;
+        let message = || format!("{} sent a token response without a token", url.authority());
+        Token::parse(&text).ok_or_else(|| Failure::new(FailureKind::InvalidContent, message()))
+    }
+}

@@ -1,0 +1,42 @@
+//! Passes requests and responses through unchanged, for tools that must send everything to the proxy.
+
+use http::header::{EXPECT, HOST};
+use http_body::Body as _;
+use http_body_util::BodyExt;
+use imirror_common::headers::strip_hop_by_hop;
+use imirror_common::url::Url;
+
+use super::failure::{Failure, FailureKind};
+use super::http_client::UpstreamResponse;
+use super::response::{Response, streaming_body};
+use super::{Proxy, Request};
+
+/// Sends a tool's request to the origin's HTTPS `url`, with its method, credentials and body. Redirects are not
+/// followed. A node sees at most the encrypted connection.
+#[cfg_attr(not(test), expect(dead_code, reason = "no adapter relays whole requests yet"))]
+pub(super) async fn relay(proxy: &Proxy, request: Request, url: &Url) -> Result<UpstreamResponse, Failure> {
+    if !url.is_https() {
+        return Err(Failure::declined("credentials are relayed only over HTTPS"));
+    }
+    let (mut parts, body) = request.into_parts();
+    strip_hop_by_hop(&mut parts.headers);
+    parts.headers.remove(HOST);
+    parts.headers.remove(EXPECT);
+    let interrupted =
+        |error: hyper::Error| Failure::caused_by(FailureKind::Interrupted, "the upload failed".into(), &error);
+    let body = (!body.is_end_stream()).then(|| body.map_err(interrupted).boxed_unsync());
+    proxy.http.send_to_origin(parts.method, url, parts.headers, body).await
+}
+
+/// Streams an origin's response to the tool. Never call this with a node's response.
+pub(super) fn pass_through(upstream: UpstreamResponse) -> Response {
+    let UpstreamResponse { status, mut headers, body, url } = upstream;
+    strip_hop_by_hop(&mut headers);
+    let pieces = futures_util::stream::try_unfold((body, url), |(mut body, url)| async move {
+        let piece = body.next_piece().await.inspect_err(|failure| failure.log(&url, "Aborting the response for"))?;
+        Ok(piece.map(|piece| (piece, (body, url))))
+    });
+    let mut response = Response::new(streaming_body(pieces));
+    (*response.status_mut(), *response.headers_mut()) = (status, headers);
+    response
+}

@@ -1,0 +1,56 @@
+//! Builds the responses that tools receive.
+
+use bytes::Bytes;
+use futures_util::Stream;
+use futures_util::TryStreamExt;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::{HeaderName, HeaderValue, StatusCode};
+use http_body::Frame;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+
+use super::failure::Failure;
+
+/// The response header that states where content came from: `node HOST:PORT`, or `origin; REASON`. If the source
+/// changes during a response, it names the first one.
+pub(super) const SOURCE: HeaderName = HeaderName::from_static("imirror-source");
+
+/// The response header that states why a request failed. Most tools do not show the body of an error.
+pub(super) const ERROR: HeaderName = HeaderName::from_static("imirror-error");
+
+/// Maximum number of characters in a [`SOURCE`] or [`ERROR`] header.
+const MAX_HEADER_CHARS: usize = 500;
+
+/// The body of a response or of a relayed request. An error closes the connection before the body is complete.
+pub(super) type Body = UnsyncBoxBody<Bytes, Failure>;
+
+pub(super) type Response = http::Response<Body>;
+
+pub(super) fn full_body(bytes: Bytes) -> Body {
+    Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+}
+
+pub(super) fn streaming_body(pieces: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Body {
+    StreamBody::new(pieces.map_ok(Frame::data)).boxed_unsync()
+}
+
+/// Returns a response without a body.
+pub(super) fn empty(status: StatusCode) -> Response {
+    let mut response = Response::new(full_body(Bytes::new()));
+    *response.status_mut() = status;
+    response
+}
+
+/// Returns a 200 response with this body.
+pub(super) fn document(content_type: HeaderValue, bytes: Bytes) -> Response {
+    let length = bytes.len();
+    let mut response = Response::new(full_body(bytes));
+    response.headers_mut().extend([(CONTENT_TYPE, content_type), (CONTENT_LENGTH, length.into())]);
+    response
+}
+
+/// Converts any text to a header value, replacing all characters other than printable ASCII.
+pub(super) fn header_text(text: &str) -> HeaderValue {
+    let printable = text.chars().take(MAX_HEADER_CHARS).map(|c| if matches!(c, ' '..='~') { c } else { '?' });
+    HeaderValue::try_from(printable.collect::<String>()).unwrap_or(HeaderValue::from_static(""))
+}

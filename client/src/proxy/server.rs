@@ -1,0 +1,114 @@
+//! Accepts connections from tools, and passes their requests to the adapters.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use http::header::{HOST, ORIGIN};
+use http::uri::Authority;
+use http::{HeaderMap, StatusCode};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use socket2::SockRef;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+
+use super::adapters::{self, Port};
+use super::{Proxy, response, spawn};
+
+/// Maximum number of open connections from tools. With one upstream connection for each, and the idle ones, this stays
+/// below the usual limit of 1,024 open files. Further connections wait in the listen queue.
+const MAX_CONNECTIONS: usize = 384;
+
+/// Maximum size of a connection's buffers, and so of a request's headers, in bytes.
+const MAX_BUFFER_BYTES: usize = 128 * 1024;
+
+/// How long a connection can be open without a request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a tool can leave a response unread, for example because it is suspended.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The pause after `accept` has failed, which usually means that no file descriptor is free.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Serves `listeners`. Returns once no connection is open and none has been accepted for `idle_timeout`.
+pub(super) async fn serve(
+    proxy: Arc<Proxy>,
+    listeners: Vec<(Port, std::net::TcpListener)>,
+    idle_timeout: Option<Duration>,
+) -> io::Result<()> {
+    let register = |(port, listener): (Port, std::net::TcpListener)| {
+        listener.set_nonblocking(true)?;
+        Ok((port, TcpListener::from_std(listener)?))
+    };
+    let listeners = listeners.into_iter().map(register).collect::<io::Result<Vec<_>>>()?;
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Ok(slot) = slots.clone().acquire_owned().await {
+        match tokio::time::timeout(idle_timeout.unwrap_or(Duration::MAX), accept(&listeners)).await {
+            Ok(Ok((port, stream))) => {
+                let proxy = proxy.clone();
+                spawn(async move {
+                    serve_connection(proxy, port, stream).await;
+                    drop(slot);
+                });
+            }
+            Ok(Err(error)) => {
+                tracing::warn!("Cannot accept a connection: {error}");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+            // This loop holds one slot itself.
+            Err(_) if slots.available_permits() == MAX_CONNECTIONS - 1 => break,
+            Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+async fn accept(listeners: &[(Port, TcpListener)]) -> io::Result<(Port, TcpStream)> {
+    poll_fn(|context| {
+        let mut polls =
+            listeners.iter().map(|(port, listener)| listener.poll_accept(context).map_ok(|it| (*port, it.0)));
+        polls.find(Poll::is_ready).unwrap_or(Poll::Pending)
+    })
+    .await
+}
+
+async fn serve_connection(proxy: Arc<Proxy>, port: Port, stream: TcpStream) {
+    // A socket unit can be edited to listen on any address.
+    if !stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
+        return;
+    }
+    // The connection also works without these options.
+    let _ = stream.set_nodelay(true);
+    let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_TIMEOUT));
+    let service = service_fn(move |request: super::Request| {
+        let proxy = proxy.clone();
+        async move {
+            Ok::<_, Infallible>(match is_from_a_tool(request.headers()) {
+                true => adapters::handle(proxy, port, request).await,
+                false => response::empty(StatusCode::FORBIDDEN),
+            })
+        }
+    });
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).max_buf_size(MAX_BUFFER_BYTES);
+    // Errors are routine here: tools disconnect, and podman first tries TLS. A failed download is logged where it fails.
+    let _ = builder.serve_connection(TokioIo::new(stream), service).await;
+}
+
+/// Returns false for a request from a browser. A web page could otherwise read internal servers through the proxy, for
+/// example by DNS rebinding.
+fn is_from_a_tool(headers: &HeaderMap) -> bool {
+    let is_local = |host: Authority| {
+        let name = host.host().trim_matches(['[', ']']);
+        name.eq_ignore_ascii_case("localhost") || name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    };
+    headers.get(HOST).is_none_or(|host| Authority::try_from(host.as_bytes()).is_ok_and(is_local))
+        && !headers.contains_key(ORIGIN)
+        && !headers.contains_key("sec-fetch-site")
+}

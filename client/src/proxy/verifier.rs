@@ -1,0 +1,47 @@
+//! Checks a stream of bytes against a digest, without blocking the proxy's thread.
+
+use bytes::Bytes;
+use imirror_common::digest::Digest;
+use imirror_common::hashing::DigestHasher;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+/// A larger piece is hashed on another thread, while the next one is being received.
+const MAX_INLINE_BYTES: usize = 32 * 1024;
+
+pub(super) struct Verifier {
+    expected: Digest,
+    /// This is `None` while `running` has the hasher, and after the end.
+    hasher: Option<DigestHasher>,
+    running: Option<JoinHandle<DigestHasher>>,
+}
+
+impl Verifier {
+    pub(super) fn new(expected: &Digest) -> Self {
+        Self { expected: expected.clone(), hasher: Some(DigestHasher::new(expected.algorithm())), running: None }
+    }
+
+    pub(super) async fn update(&mut self, piece: Bytes) {
+        let Some(mut hasher) = self.take_hasher().await else { return };
+        if piece.len() <= MAX_INLINE_BYTES {
+            hasher.update(&piece);
+            self.hasher = Some(hasher);
+        } else {
+            self.running = Some(spawn_blocking(move || {
+                hasher.update(&piece);
+                hasher
+            }));
+        }
+    }
+
+    /// Ends the stream, and returns whether it has the expected digest.
+    pub(super) async fn finish(&mut self) -> bool {
+        self.take_hasher().await.is_some_and(|hasher| *hasher.finish() == *self.expected.bytes())
+    }
+
+    async fn take_hasher(&mut self) -> Option<DigestHasher> {
+        match self.running.take() {
+            Some(task) => task.await.ok(),
+            None => self.hasher.take(),
+        }
+    }
+}
