@@ -21,6 +21,8 @@ struct ClientArguments {
 #[derive(Debug, Subcommand)]
 enum ClientCommand {
     #[command(flatten)]
+    Tools(crate::tools::commands::ToolCommand),
+    #[command(flatten)]
     Nodes(crate::nodes::Command),
     /// Run the local proxy for container tools, pip and Flatpak.
     ///
@@ -41,6 +43,7 @@ pub fn main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn run_command(command: ClientCommand) -> anyhow::Result<ExitCode> {
     match command {
+        ClientCommand::Tools(command) => command.run(),
         ClientCommand::Nodes(command) => command.run(),
         ClientCommand::Proxy(args) => crate::proxy::run(args).map(|()| ExitCode::SUCCESS),
     }

@@ -4,3 +4,4 @@ pub mod cli;
 pub mod nodes;
 pub mod proxy;
 pub mod scripts;
+mod tools;

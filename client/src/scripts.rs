@@ -39,8 +39,6 @@ const SETUP_PARTS: &str = sources!(
 /// programs that have no `#!` line, and the setup script uses its functions too.
 pub const PROGRAMS: &[(&str, &str)] = &[
     ("client.sh", sources!("shared/client.sh")),
-    ("nearest.py", sources!("tools/nearest.py")),
-    ("keys.py", sources!("tools/keys.py")),
     ("apt.pl", sources!("apt/transport.pl")),
     ("dnf-repositories", sources!("dnf/map_repositories.sh")),
     ("dnf4.py", sources!("dnf/dnf4_plugin.py")),

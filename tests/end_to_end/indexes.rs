@@ -28,7 +28,7 @@ print(f'{digest[:2]}/{digest[2:4]}/{digest[4:]}', end='')
 ";
 
 /// Returns a wheel and its path on the index.
-fn build_wheel(name: &str) -> (Vec<u8>, String) {
+pub(super) fn build_wheel(name: &str) -> (Vec<u8>, String) {
     let dir = TempDir::new().unwrap();
     let (data, target) = (dir.path().join("data"), dir.path().join("wheel"));
     std::fs::write(&data, content(1, 400_000)).unwrap();

@@ -43,6 +43,7 @@ mod setup_parallel;
 mod setup_recipes;
 mod setup_report;
 mod setup_services;
+mod setup_tools;
 mod setup_wrappers;
 mod shared_cache;
 mod shared_digest;

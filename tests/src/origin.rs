@@ -143,6 +143,11 @@ impl Origin {
         Self::start_with(listener, None)
     }
 
+    /// Starts an HTTPS server on an existing listener.
+    pub fn start_tls_on(listener: TcpListener, identity: Arc<rustls::ServerConfig>) -> Self {
+        Self::start_with(listener, Some(identity))
+    }
+
     fn start_with(listener: TcpListener, identity: Option<Arc<rustls::ServerConfig>>) -> Self {
         let origin = Self(Arc::new(Shared {
             address: listener.local_addr().unwrap().to_string(),

@@ -78,7 +78,10 @@ can_bind() { # FILE
 # request starts it again.
 reload_units() {
   [ -z "$root" ] && [ -d /run/systemd/system ] || return 0
-  [ -z "$undo" ] || systemctl stop 'imirror-*.path'
+  # A path unit keeps watching after its file has been deleted.
+  systemctl list-units --plain --no-legend 'imirror-*.path' | while read -r watcher _; do
+    [ -e "$UNITS/$watcher" ] || systemctl stop "$watcher" </dev/null
+  done
   systemctl daemon-reload
   timeout 5 busctl call --auto-start=no org.freedesktop.PackageKit /org/freedesktop/PackageKit org.freedesktop.PackageKit SuggestDaemonQuit
 } </dev/null >/dev/null 2>&1

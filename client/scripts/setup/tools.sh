@@ -1,303 +1,287 @@
 
-# === Container tools, pip, uv, Flatpak and OSTree. None of these falls back to upstream quickly when a node is down, so
-# they use a local proxy that directs them to a node only if one responds. The proxy requires Python and systemd. For
-# tools that have no drop-in directory, the setup adds one key to the configuration file, and --undo removes it.
+# === Container tools, language package managers, Flatpak and OSTree. They download through a local proxy, which is part
+# of the imirror binary. The binary also reads, changes and tests their settings: see client/src/tools/. It reports what
+# it has done in lines of the form `TOOL KIND TEXT`, and client/src/tools/report.rs explains the kinds.
 
-FAMILIES="$FAMILIES podman containerd docker pip uv flatpak ostree"
+TOOLS=''
 
-NEAREST=127.0.0.1:3143
-
-# The well-known public registries. Other registries are not cached, because they may be internal and require passwords.
-REGISTRIES='docker.io ghcr.io quay.io registry.k8s.io mcr.microsoft.com public.ecr.aws nvcr.io registry.gitlab.com'
-
-podman_place() { place=/etc/containers; }
-containerd_place() { tool_place /usr/bin/containerd /usr/local/bin/containerd; }
-docker_place() { tool_place /usr/bin/dockerd /usr/sbin/dockerd /usr/local/bin/dockerd; }
-pip_place() { tool_place /usr/bin/pip3 /usr/bin/pip /usr/local/bin/pip3; }
-flatpak_place() { remotes_place /var/lib/flatpak/repo config; }
-ostree_place() { remotes_place /etc/ostree/remotes.d '*.conf'; }
-
-# uv's index proxy support is a preview feature, so uv is set up only with an explicit `--family uv`.
-uv_place() {
-  case " $families " in *' uv '*) place=/etc ;; *) place=/nowhere ;; esac
+# Defines the functions of a family that the binary sets up. If one of the paths exists, the tool is installed; they are
+# used only to say what a machine without the binary misses. An opt-in tool has no paths.
+# Appends to $FAMILIES and $TOOLS.
+add_tool() { # NAME [PATH…]
+  FAMILIES="$FAMILIES $1" TOOLS="$TOOLS $1"
+  eval "${1}_place() { place_tool $*; }"
+  for hook in files check status keys; do eval "${1}_$hook() { tool_$hook; }"; done
 }
 
-# Sets $place to the first path that exists.
-tool_place() { # PATH…
-  for place; do [ ! -e "$root$place" ] || return 0; done
-}
+add_tool podman /etc/containers
+add_tool containerd /usr/bin/containerd /usr/local/bin/containerd
+add_tool docker /usr/bin/dockerd /usr/sbin/dockerd /usr/local/bin/dockerd
+add_tool pip
+add_tool uv
+add_tool flatpak /var/lib/flatpak/repo/config
+add_tool ostree /etc/ostree/remotes.d
 
-# Sets $place to DIRECTORY, or to a nonexistent path if no remotes are configured there.
-remotes_place() { # DIRECTORY PATTERN
-  place=$1
-  [ -n "$(each "$root$1" "$2" grep -l '^\[remote ')" ] || place=/nowhere
-}
-
-# Stages the local proxy and its service. Every family that uses the proxy calls this function.
-nearest_files() {
-  missing=''
-  [ -x "$root/usr/bin/python3" ] || missing='Python'
-  # /run/systemd/system exists only while systemd is running.
-  if [ -n "$root" ]; then units=$root/etc/systemd/system; else units=/run/systemd/system; fi
-  [ -d "$units" ] || missing="${missing:+$missing and }systemd"
-  if [ -n "$missing" ]; then
-    leave "$family: the local proxy requires $missing"
-    return 1
-  fi
-  write "$HERE/nearest.py" 755 program nearest.py
-  write /etc/systemd/system/imirror-nearest.service 644 cat <<END
-# $OURS; $SELF --undo deletes it.
-[Unit]
-Description=IntelligentMirror local proxy for container tools, pip and Flatpak
-After=network.target
-
-[Service]
-ExecStart=/usr/bin/python3 $HERE/nearest.py ${NEAREST#*:} $HERE/nodes
-Restart=on-failure
-RestartSec=5
-DynamicUser=yes
-ProtectHome=yes
-PrivateDevices=yes
-MemoryMax=256M
-
-[Install]
-WantedBy=multi-user.target
-END
-  # `systemctl enable` creates this link. It is listed here so that --undo removes it.
-  say "$family /etc/systemd/system/multi-user.target.wants/imirror-nearest.service" >>"$work/files"
-}
-
-nearest_check() {
-  python3 "$HERE/nearest.py" --version >/dev/null 2>&1 || { why='the local proxy does not run with this version of Python' && return 1; }
-  for action in daemon-reload 'enable imirror-nearest.service' 'restart imirror-nearest.service'; do
-    # shellcheck disable=SC2086
-    systemctl $action >/dev/null 2>&1
-  done
-}
-
-# Stages an edit by keys.py to a file that imirror does not own. Fails, with the reason in $why, if the file cannot be
-# edited.
-edit() { # PATH EDIT VALUE…
-  edited=$1
+# Runs a subcommand of the binary for all tools, unless it has already run, and saves its report under the given name.
+# Reads $binary. Sets $report. Sets $why on failure.
+run_tools() { # REPORT SUBCOMMAND [OPTION…]
+  report=$work/tools.$1
   shift
-  program keys.py >"$work/keys.py"
-  follow_link "$root$edited" || { why='the file is a symbolic link that points outside the target system' && return 1; }
-  if [ -e "$file" ]; then cp -p "$file" "$work/edited"; else (umask 022 && : >"$work/edited"); fi || no_room
-  cp "$work/edited" "$work/unedited"
-  python3 "$work/keys.py" "$@" <"$work/unedited" 2>"$work/error" >"$work/edited" || {
-    why=$(sed -n '$p' "$work/error")
-    return 1
-  }
-  if [ -s "$work/edited" ]; then
-    change "$file" "$work/edited"
-  elif [ -s "$work/unedited" ]; then
-    change "$file"
-  fi
-}
-
-# --- Container tools
-
-# Skips registries that are already configured, because a drop-in would replace all their settings, such as `blocked` or
-# a local mirror.
-podman_files() {
-  nearest_files || return 0
-  settings=''
-  for registry in $REGISTRIES; do
-    if grep -rqsE --exclude=50-imirror.conf "^ *(location|prefix) *= *\"${registry}[\"/]" "$root/etc/containers/registries.conf" "$root/etc/containers/registries.conf.d"; then
-      leave "$registry in /etc/containers: this registry is already configured"
-    else
-      settings="$settings
-[[registry]]
-location = \"$registry\"
-[[registry.mirror]]
-location = \"$NEAREST/$registry\"
-insecure = true
-"
-    fi
-  done
-  [ -z "$settings" ] || write /etc/containers/registries.conf.d/50-imirror.conf 644 printf '%s\n' "# $OURS; $SELF --undo deletes it.$settings"
-}
-
-# Writes one directory per registry. `_default` is avoided because it would also apply to internal registries.
-hosts_files() { # FOLDER
-  for registry in $REGISTRIES; do
-    if [ -e "$root$1/$registry" ] && ! is_ours "$1/$registry/hosts.toml"; then
-      leave "$registry in $1: this registry is already configured"
-    else
-      # The "resolve" capability is omitted, so that tags are resolved by the registry itself.
-      write "$1/$registry/hosts.toml" 644 printf '# %s; %s --undo deletes it.\n[host."http://%s"]\n  capabilities = ["pull"]\n  dial_timeout = "200ms"\n' \
-        "$OURS" "$SELF" "$NEAREST"
-    fi
-  done
-}
-
-containerd_files() {
-  nearest_files || return 0
-  hosts_files /etc/containerd/certs.d
-  edit /etc/containerd/config.toml add-path /etc/containerd/certs.d || leave "/etc/containerd/config.toml: $why"
-}
-
-docker_files() {
-  nearest_files || return 0
-  hosts_files /etc/docker/certs.d
-  edit /etc/docker/daemon.json add-mirror "http://$NEAREST" || leave "/etc/docker/daemon.json: $why"
-}
-
-containerd_keys() { edit /etc/containerd/config.toml remove-path /etc/containerd/certs.d; }
-docker_keys() { edit /etc/docker/daemon.json remove-mirror "http://$NEAREST"; }
-
-images_check() {
-  nearest_check || return
-  # Older nodes do not cache container images.
-  get 5 "http://$alive/v2/" >/dev/null || { why="$alive runs an earlier version that does not cache container images" && return 1; }
-  ready "images of $(names "$REGISTRIES")"
-}
-
-podman_check() { images_check; }
-
-containerd_check() {
-  images_check || return
-  note 'containerd reads config.toml only at startup. Restart containerd to apply the change.'
-  for distribution in k3s rke2; do
-    [ ! -d "/etc/rancher/$distribution" ] || note "$distribution has its own registry settings. Add this to /etc/rancher/$distribution/registries.yaml:
-  mirrors: {docker.io: {endpoint: [\"http://$NEAREST\"]}}"
-  done
-}
-
-docker_check() {
-  images_check || return
-  # shellcheck disable=SC2016 # it is no command here
-  note 'Docker has not read the new daemon.json yet. Run `systemctl reload docker` to apply the change.'
-}
-
-# --- Python packages
-
-# Reads from pip's source the host names of the public index and of its file server, into $index and $packages.
-find_index() {
-  set +f
-  about=$(cat "$root"/usr/lib*/python3*/*-packages/pip/_internal/models/index.py "$root"/usr/local/lib*/python3*/*-packages/pip/_internal/models/index.py \
-    2>/dev/null | tr -d '\n' | sed -n 's,.*[^A-Za-z]PyPI = PackageIndex( *"https://\([a-z.]*\)/"\, *file_storage_domain="\([a-z.]*\)".*,\1 \2,p')
-  set -f
-  index=${about%% *} packages=${about##* }
-  [ -n "$index" ]
-}
-
-# Succeeds if pip and uv cannot be set up. If the environment sets a proxy, they would send it even the requests for
-# 127.0.0.1.
-# The reason is stored in $why.
-python_objection() {
-  why=''
-  if ! find_index; then
-    why='cannot find a pip installation from which to read the URL of the public index'
-  elif grep -Eiqs '^[^#]*https?_proxy=.' "$root/etc/environment" "$root/etc/profile" || grep -Eirqs '^[^#]*https?_proxy=.' "$root/etc/profile.d"; then
-    why="users of this machine have a proxy configured, which would also receive the requests for $NEAREST"
-  fi
-  [ -n "$why" ]
-}
-
-pip_files() {
-  if python_objection; then
-    leave "$family: $why"
-  elif nearest_files; then
-    edit /etc/pip.conf add-index "http://$NEAREST/HTTPS///$index/simple/" || leave "/etc/pip.conf: $why"
-  fi
-}
-
-pip_keys() { ! find_index || edit /etc/pip.conf remove-index "http://$NEAREST/HTTPS///$index/simple/"; }
-
-pip_check() {
-  nearest_check || return
-  ! get 20 "http://$alive/HTTPS///$index/simple/pip/" >/dev/null || ready "packages of $index"
-}
-
-# Since version 0.13.13, uv supports index proxies, which do not appear in lock files. uv.toml must declare the public
-# index, or uv rejects projects that replace it with another index.
-uv_files() {
-  if python_objection; then
-    leave "$family: $why"
-  elif nearest_files; then
-    write /etc/uv/uv.toml 644 cat <<END
-# $OURS; $SELF --undo deletes it.
-[[index]]
-name = "public"
-url = "https://$index/simple"
-explicit = true
-END
-    write /etc/profile.d/imirror.sh 644 cat <<END
-# $OURS; $SELF --undo deletes it.
-export UV_PROXY_INDEX=imirror=http://$NEAREST/HTTPS///$index/simple/
-export UV_PROXY_INDEX_IMIRROR_PROXY_FOR=https://$index/simple
-export UV_PROXY_INDEX_IMIRROR_ARTIFACT_BASE_URL=http://$NEAREST/HTTPS///$packages/packages/
-END
-  fi
-}
-
-uv_check() {
-  pip_check
-  note 'uv will use the cache after your next login.'
-}
-
-# --- Flatpak and OSTree: each remote gets a mirror list that starts with the local proxy
-
-remotes_files() { # CONFIGURATION…
-  nearest_files || return 0
-  program keys.py >"$work/keys.py"
-  for configuration; do
-    python3 "$work/keys.py" remotes <"$configuration" >"$work/remotes"
-    lists=''
-    while read -r name url contents; do
-      if is_private "$url" || is_private "$contents" list; then
-        leave "[$name] in $configuration: $PRIVATE"
-        continue
-      fi
-      list=/etc/ostree/imirror/$family-$name
-      write "$list" 644 servers
-      lists="$lists $name=$list"
-    done <"$work/remotes"
+  if [ ! -e "$report" ]; then
     # shellcheck disable=SC2086
-    [ -z "$lists" ] || edit "${configuration#"$root"}" add-contents $lists || leave "$configuration: $why"
+    "$binary" client "$@" --installed "$work/known" ${root:+--root "$root"} $families </dev/null >"$report" \
+      2>"$report.error" || true >"$report.failed"
+  fi
+  [ -e "$report.failed" ] || return 0
+  why=$(sed -n '1s/^imirror: //p' "$report.error")
+  why=${why:-the imirror binary has failed}
+  return 1
+}
+
+# Prints the texts that the last report has for the current family.
+# Reads $report and $family.
+reported() { # KIND
+  sed -n "s/^$family $1 //p" "$report"
+}
+
+# Calls FUNCTION with each text that the last report has for the current family.
+for_reported() { # KIND FUNCTION
+  reported "$1" >"$work/reported"
+  while IFS= read -r text; do "$2" "$text"; done <"$work/reported"
+}
+
+# Asks the binary what it would do. Fails if there is no binary that can do that.
+# Reads $binary. Sets $report. Sets $why on failure.
+plan_tools() {
+  why='the local proxy needs the imirror binary'
+  [ -n "$binary" ] && run_tools plan setup --dry-run "$work/preview"
+}
+
+# Reads $family and $known_families. Sets $place.
+place_tool() { # NAME [PATH…]
+  shift
+  place=/nowhere
+  if plan_tools; then
+    if [ -n "$(reported selected)" ]; then
+      place=/
+    else
+      [ -z "$families" ] || fail "$family is not installed, or has no remotes"
+      for_reported note note_once
+    fi
+  elif is_listed "$family" "$families $known_families"; then
+    place=/
+  else
+    for candidate; do [ ! -e "$root$candidate" ] || place=/; done
+  fi
+}
+
+# Lists the files that the binary is going to write, so that an interrupted setup can be undone. Without a binary, an
+# earlier setup stays as it is, including the Python service of an earlier release.
+# Reads $family and $known_families.
+tool_files() {
+  if ! plan_tools; then
+    keep_family
+    if is_listed "$family" "$known_families"; then
+      tell "$family: the earlier setup was kept: $why"
+    else
+      leave "$family: $why"
+    fi
+    return 0
+  fi
+  for_reported skipped leave
+  for_reported refused leave_tool
+  reported file >"$work/tool_files"
+  if [ -n "$dry_run" ]; then
+    for_reported failed leave_tool
+    for_reported changed stage_preview
+  else
+    sed -n "s/^$family //p" "$work/known" >>"$work/tool_files"
+  fi
+  sort -u -o "$work/tool_files" "$work/tool_files"
+  list_files <"$work/tool_files"
+}
+
+# Reads $family.
+leave_tool() { # REASON
+  leave "$family: $1"
+}
+
+# Queues a note, unless another tool has already done that.
+note_once() { # TEXT
+  grep -qxF -e "$1" "$work/notes" || note "$1"
+}
+
+# Stages a change that the binary would make, so that a dry run shows it.
+stage_preview() { # PATH
+  if exists "$work/preview$1"; then
+    { rm -f "$work/written" && cp -pP "$work/preview$1" "$work/written"; } || no_room
+    change "$root$1" "$work/written"
+  else
+    change "$root$1"
+  fi
+}
+
+# Lets the binary change the settings of all chosen tools, and updates the list of files from its report.
+# Reads $chosen, and removes the tools from it that have nothing to test. Sets $family.
+tools_apply() {
+  is_any_chosen=''
+  for family in $TOOLS; do ! is_listed "$family" "$chosen" || is_any_chosen=yes; done
+  [ -n "$is_any_chosen" ] || return 0
+  # A migration also changes tools that --family does not name.
+  sed -n 's/^[^ ]* file //p' "$work/tools.plan" | while IFS= read -r planned; do record_directory "${planned%/*}"; done
+  change_tools setup || fail "nothing was changed: $why"
+  for family in $TOOLS; do
+    reported file >"$work/tool_files"
+    if [ "$(cat "$work/tool_files")" != "$(sed -n "s/^$family //p" "$work/others" "$work/files")" ]; then
+      grep -v "^$family " "$work/others" >"$work/list"
+      mv "$work/list" "$work/others"
+      list_files <"$work/tool_files"
+    fi
+    for_reported changed record_change
+    for_reported unit record_unit
+    for_reported note note_once
+    if [ -s "$work/tool_files" ]; then
+      for_reported failed report_kept_settings
+    elif [ -n "$root" ] || [ -z "$(reported failed)" ]; then
+      for_reported failed leave_tool
+      chosen=$(say "$chosen " | sed "s/ $family / /")
+    fi
   done
 }
 
-# Prints the mirror list of a remote. An existing list is reused, because upstream may return different mirrors each
-# time.
-servers() {
-  if [ "$(sed -n '$p' "$root$list" 2>/dev/null)" = "$url" ]; then
-    cat "$root$list"
+# Runs `setup` or `undo`. The binary's journal lets a rollback revert its changes too.
+# Sets $report. Sets $why on failure.
+change_tools() { # SUBCOMMAND
+  before_rollback restore_tools
+  on_accept delete_tool_journal
+  run_tools result "$1"
+}
+
+# Reads $binary.
+restore_tools() {
+  "$binary" client restore ${root:+--root "$root"} </dev/null
+}
+
+delete_tool_journal() {
+  rm -f "$root$HERE/journal"
+}
+
+# Names a new unit in the summary, unless another tool has already done that.
+record_unit() { # NAME
+  grep -qxF -e "systemd unit $1" "$work/added" || record_addition "systemd unit $1"
+}
+
+# Reads $family.
+report_kept_settings() { # REASON
+  warn "$family: the earlier settings were restored: $1"
+}
+
+# Reports the test that the binary has run in `tools_apply`. A tool that still has its earlier settings keeps them.
+# Sets $report and $why.
+tool_check() {
+  report=$work/tools.result
+  read_tool_test || [ -n "$(reported file)" ]
+}
+
+# Sets $report and $why.
+tool_status() {
+  run_tools status status && read_tool_test
+}
+
+# Sets $why.
+read_tool_test() {
+  for_reported cached ready
+  for_reported skipped leave
+  why=$(reported failed)
+  [ -z "$why" ]
+}
+
+# Reverts the settings of the current family.
+# Reads $binary and $family. Sets $report. Sets $why on failure.
+tool_keys() {
+  if [ -z "$binary" ]; then
+    on_accept stop_removed_units
+    ! command -v "revert_$family" >/dev/null || "revert_$family"
     return
   fi
-  case $contents in
-    mirrorlist=http*) others=$(get 10 "${contents#mirrorlist=}" | grep -E '^https://[^[:space:]]+$' | sed 5q) ;;
-    https://*) others=$contents ;;
-    *) others='' ;;
-  esac
-  first=${others%%"$newline"*}
-  first=${first:-$url}
-  say "http://$NEAREST/HTTPS///${first#https://}"
-  for server in $others; do [ "$server" = "$url" ] || say "$server"; done
-  say "$url"
+  if [ -n "$dry_run" ]; then
+    run_tools plan undo --dry-run "$work/preview" && for_reported changed stage_preview
+  else
+    change_tools undo && for_reported changed record_change && for_reported note note_once
+  fi || return
+  why=$(reported failed)
+  [ -z "$why" ]
 }
 
-remotes_keys() { # CONFIGURATION…
-  for configuration; do
-    # shellcheck disable=SC2046
-    set -- $(sed -n 's,^contenturl=mirrorlist=file://\(/etc/ostree/imirror/.*\),x=\1,p' "$configuration" 2>/dev/null)
-    [ $# = 0 ] || edit "${configuration#"$root"}" remove-contents "$@"
+# --- Undoing without the binary. These functions remove the keys in the form in which the binary or an earlier release
+# wrote them. Each filter reads the file on its standard input.
+
+# Matches the local proxy's URL.
+PROXY_PATTERN='http://127[.]0[.]0[.]1:3143'
+
+revert_docker() { revert_file remove_docker_mirror /etc/docker/daemon.json; }
+revert_containerd() { revert_file remove_containerd_path /etc/containerd/config.toml; }
+revert_pip() { is_ours /etc/pip.conf || revert_file remove_pip_index /etc/pip.conf; }
+revert_flatpak() { revert_file remove_mirror_lists /var/lib/flatpak/repo/config; }
+
+revert_ostree() {
+  each "$root/etc/ostree/remotes.d" '*.conf' say >"$work/remotes"
+  while IFS= read -r remote; do revert_file remove_mirror_lists "${remote#"$root"}" || return; done <"$work/remotes"
+}
+
+# Stages the output of FILTER as the new content of PATH. A file that becomes empty is deleted.
+# Sets $edited and $file. Sets $why on failure.
+revert_file() { # FILTER PATH
+  edited=$2 why='the file is a symbolic link that points outside the target system'
+  follow_link "$root$2" || return
+  [ -s "$file" ] || return 0
+  { cp -p "$file" "$work/edited" && "$1" <"$file" >"$work/edited"; } || no_room
+  why='remove 127.0.0.1:3143 from this file'
+  ! grep -q "^[^#]*$PROXY_PATTERN" "$work/edited" || return
+  if [ -s "$work/edited" ]; then change "$file" "$work/edited"; else change "$file"; fi
+}
+
+# Sets $text to the input, including its final newlines.
+read_text() {
+  text=$(cat && echo .)
+  text=${text%.}
+}
+
+# If the file has been reformatted so that the key cannot be removed safely, the key gets an empty list.
+remove_docker_mirror() {
+  read_text
+  property='"registry-mirrors": \["'$PROXY_PATTERN'"\]'
+  [ "$text" != "{$newline  \"registry-mirrors\": [\"http://127.0.0.1:3143\"]$newline}$newline" ] || return 0
+  printf '%s' "$text" | sed -e "\\|^[[:space:]]*$property,[[:space:]]*\$|d" -e "s|{$property, |{|" \
+    -e "s|{ *$property,\\{0,1\\}|{|" -e "s|\\[\"$PROXY_PATTERN\"\\]|[]|"
+}
+
+# A table header that imirror has added stays if other lines follow it, because they may belong to that table.
+remove_containerd_path() {
+  read_text
+  key='  config_path = "/etc/containerd/certs.d"' marker=' # added by imirror'
+  if [ -e "$root$HERE/nearest.py" ]; then
+    for plugin in grpc.v1.cri cri.v1.images; do
+      text=${text%"${newline}[plugins.\"io.containerd.$plugin\".registry]$newline$key$newline"}
+    done
+  fi
+  case ${text%"$newline"} in *"$marker") added=$marker ;; *) added=$key$marker ;; esac
+  printf '%s' "$text" | sed -e "\\|$added\$|d" -e "\\|^$key\$|{\$!N;s/.*\\n#imirror# //;}" -e 's/^#imirror# //'
+}
+
+remove_pip_index() {
+  sed "\\|^index-url *= *$PROXY_PATTERN/|d" | sed '1{${/^\[global\]$/d;};}'
+}
+
+remove_mirror_lists() {
+  sed -e '\|^contenturl=mirrorlist=file:///etc/ostree/imirror/|d' -e 's/^\( *\)x-imirror-contenturl/\1contenturl/'
+}
+
+# Stops the units whose files have been deleted, and deletes what they have created.
+stop_removed_units() {
+  for unit in nearest.service settings.service refresh.path refresh.timer proxy.socket proxy.service; do
+    [ -n "$root" ] || [ -e "$UNITS/imirror-$unit" ] || systemctl stop "imirror-$unit" </dev/null >/dev/null
   done
+  [ -e "$root$UNITS/imirror-settings.service" ] || rm -f "$root/run/imirror-settings"
+  [ -e "$root$UNITS/imirror-proxy.service" ] || rm -rf "$root/var/cache/imirror-proxy" "$root/var/cache/private/imirror-proxy"
 }
-
-remotes_check() {
-  nearest_check || return
-  # shellcheck disable=SC2013 # these paths have no blanks
-  for list in $(sed -n "s,^$family \(/etc/ostree/imirror/\),\1,p" "$work/files"); do
-    read -r first <"$list"
-    ! get 20 "http://$alive/${first#"http://$NEAREST/"}/config" >/dev/null || ready "${list##*/"$family"-}"
-  done
-}
-
-flatpak_files() { remotes_files "$root/var/lib/flatpak/repo/config"; }
-flatpak_keys() { remotes_keys "$root/var/lib/flatpak/repo/config"; }
-flatpak_check() { remotes_check; }
-ostree_files() { each "$root/etc/ostree/remotes.d" '*.conf' remotes_files; }
-ostree_keys() { each "$root/etc/ostree/remotes.d" '*.conf' remotes_keys; }
-ostree_check() { remotes_check; }

@@ -4,6 +4,7 @@
 mod automation;
 mod binary;
 mod earlier;
+mod tools;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -430,13 +431,6 @@ fn what_answers_everything_is_no_node() {
         let ran = Command::new(shell[0]).args(&shell[1..]).args(["-c", lines]).args([&program, dir.path()]).output();
         assert_eq!(String::from_utf8_lossy(&ran.unwrap().stdout).trim(), node, "{shell:?}");
     }
-}
-
-#[test]
-fn programs_in_python_pass_their_own_tests() {
-    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../client/scripts/tools");
-    let ran = Command::new("python3").args(["-B", "test_tools.py"]).current_dir(dir).output().unwrap();
-    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
 }
 
 #[test]

@@ -1,0 +1,113 @@
+//! The subcommands that change and test the settings of tools.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+
+use super::INSTALL_DIRECTORY;
+use super::changes::ChangeSet;
+use super::host::SystemHost;
+use super::inventory::Inventory;
+use super::journal::restore_from_journal;
+use super::machine::Machine;
+use super::refresh::refresh_tools;
+use super::setup::Run;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ToolCommand {
+    /// Point container tools, pip, Flatpak and others at the local proxy.
+    ///
+    /// This is a step of the setup script, which reads the output and deletes the journal when it has finished. Run
+    /// imirror-setup instead.
+    Setup(RunArguments),
+    /// Revert the settings of these tools. This is a step of `imirror-setup --undo`.
+    Undo(RunArguments),
+    /// Test the settings of these tools. This is a step of `imirror-setup --status`.
+    Status(RunArguments),
+    /// Restore the files that an unfinished `setup` or `undo` has changed.
+    Restore {
+        /// Work on the system under this directory.
+        #[arg(long, value_name = "DIR")]
+        root: Option<PathBuf>,
+    },
+    /// Update imirror's own files after the settings of a tool have changed.
+    ///
+    /// For example, the mirror list of a Flatpak remote follows the remote's URL. systemd runs this command when the
+    /// settings change, at boot, and once a day.
+    Refresh,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RunArguments {
+    /// Work on the system under this directory, without running its programs.
+    #[arg(long, value_name = "DIR")]
+    root: Option<PathBuf>,
+    /// Read the list of installed files from this file.
+    #[arg(long, value_name = "FILE")]
+    installed: PathBuf,
+    /// Change nothing, and write the new content of each file under this directory instead.
+    #[arg(long, value_name = "DIR")]
+    dry_run: Option<PathBuf>,
+    /// Limit the run to these families. Names of other package managers are ignored.
+    families: Vec<String>,
+}
+
+impl ToolCommand {
+    pub(crate) fn run(self) -> Result<ExitCode> {
+        let report = match self {
+            Self::Setup(arguments) => arguments.with_run(|run| arguments.preview(run.set_up()?))?,
+            Self::Undo(arguments) => arguments.with_run(|run| arguments.preview(run.undo()?))?,
+            Self::Status(arguments) => arguments.with_run(|run| Ok(run.status()))?,
+            Self::Restore { root } => return restore_from_journal(&machine(root)).map(|()| ExitCode::SUCCESS),
+            Self::Refresh => return refresh(),
+        };
+        io::stdout().write_all(report.to_string().as_bytes())?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+impl RunArguments {
+    fn with_run<T>(&self, action: impl FnOnce(&Run) -> Result<T>) -> Result<T> {
+        action(&Run {
+            machine: &machine(self.root.clone()),
+            inventory: &read_inventory(&self.installed)?,
+            named: &self.families,
+            is_dry_run: self.dry_run.is_some(),
+        })
+    }
+
+    /// In a dry run, writes the changed files under the given directory, from which the script shows a diff.
+    fn preview<T>(&self, (report, set): (T, ChangeSet)) -> Result<T> {
+        if let Some(directory) = &self.dry_run {
+            let preview = machine(Some(directory.clone()));
+            for change in &set.changes {
+                preview.replace(&change.path, change.after.as_ref())?;
+            }
+        }
+        Ok(report)
+    }
+}
+
+fn machine(root: Option<PathBuf>) -> Machine<'static> {
+    Machine { is_running_system: root.is_none(), root: root.unwrap_or_else(|| "/".into()), host: &SystemHost }
+}
+
+fn read_inventory(path: &Path) -> Result<Inventory> {
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(Inventory::parse(&text))
+}
+
+fn refresh() -> Result<ExitCode> {
+    // The setup script holds the same lock, and its edits trigger a refresh.
+    let lock = File::open("/etc")?;
+    lock.lock().context("cannot lock /etc")?;
+    let errors = refresh_tools(&machine(None), &read_inventory(&Path::new(INSTALL_DIRECTORY).join("files"))?);
+    for error in &errors {
+        writeln!(io::stderr(), "imirror: {error:#}")?;
+    }
+    Ok(if errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,242 @@
+//! containerd's CRI plugin, which Kubernetes uses. Each registry gets a `hosts.toml`, and `config_path` in config.toml
+//! names their directory.
+//!
+//! The parser finds the place for that key, but the lines are inserted as text, each with a marker. Removing the marked
+//! lines restores the file byte for byte, which the setup script can also do without this binary.
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::Value;
+
+use super::environment::check_proxy_is_kept;
+use super::formats::toml::{line_of, parse_document, parse_toml};
+use super::formats::{entries, strings};
+use super::machine::{Machine, split_path};
+use super::plan::{Edit, Plan};
+use super::registries::{read_host_directories, select_registries, write_hosts_files};
+use super::service_settings::ServiceSettings;
+use super::{PROXY_ADDRESS, Tool, units};
+
+const DEFAULT_CONFIG: &str = "/etc/containerd/config.toml";
+const HOSTS_DIRECTORY: &str = "/etc/containerd/certs.d";
+
+/// The plugin that has the registry settings in version 2 of the file, and in later versions.
+const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
+
+/// Ends each line that the setup adds.
+const ADDED: &str = " # added by imirror";
+
+/// Starts a line that the setup replaces.
+const DISABLED: &str = "#imirror# ";
+
+/// The content of a file that the setup creates, before the key is added.
+const NEW_FILE: &str = "# This file did not exist. # added by imirror\n";
+
+pub(super) struct Containerd;
+
+impl Tool for Containerd {
+    fn name(&self) -> &'static str {
+        "containerd"
+    }
+
+    fn is_installed(&self, machine: &Machine) -> bool {
+        machine.find_program("containerd").is_some()
+    }
+
+    fn plan(&self, machine: &Machine) -> Result<Plan> {
+        let service = read_service(machine)?;
+        check_proxy_is_kept(machine, &service.variables, "containerd.service")?;
+        let path = config_file(&service);
+        let original = without_own_lines(machine, machine.read(path)?);
+        let configured_directory = read_hosts_directory(machine, path, original.as_deref().unwrap_or_default())?;
+        let directory = configured_directory.as_deref().unwrap_or(HOSTS_DIRECTORY);
+
+        let mut plan = Plan::default();
+        let registries = select_registries(self.name(), &read_host_directories(machine, directory), &mut plan);
+        write_hosts_files(directory, &registries, &mut plan);
+        if configured_directory.is_none() && !registries.is_empty() {
+            // Depending on its version, containerd either ignores these directories or reads both by default.
+            for default in [HOSTS_DIRECTORY, "/etc/docker/certs.d"] {
+                ensure!(
+                    read_host_directories(machine, default).is_empty(),
+                    "setting config_path in {path} could change the effect of the files in {default}. Set that key \
+                     yourself"
+                );
+            }
+            plan.edit(path, with_config_path(path, original.as_deref().unwrap_or(NEW_FILE))?);
+        }
+        for name in ["k3s", "rke2"].into_iter().filter(|name| machine.exists(&format!("/etc/rancher/{name}"))) {
+            plan.notes.push(format!(
+                "{name} has its own registry settings. Add this to /etc/rancher/{name}/registries.yaml: \
+                 mirrors: {{docker.io: {{endpoint: [\"http://{PROXY_ADDRESS}\"]}}}}"
+            ));
+        }
+        Ok(plan)
+    }
+
+    fn revert(&self, machine: &Machine) -> Result<Vec<Edit>> {
+        let service = read_service(machine).unwrap_or_default();
+        let mut edits = Vec::new();
+        for path in [DEFAULT_CONFIG, config_file(&service)] {
+            let current = machine.read(path)?;
+            let text = without_own_lines(machine, current.clone());
+            if text != current {
+                edits.push(Edit { path: path.to_owned(), text });
+            }
+        }
+        Ok(edits)
+    }
+
+    /// Checks the effective configuration, because an imported file can replace the plugin's whole table.
+    fn validate(&self, machine: &Machine) -> Result<()> {
+        let program = machine.find_program("containerd").context("containerd is not installed")?;
+        let service = read_service(machine)?;
+        let dump = machine.host.run(&[&program, "--config", config_file(&service), "config", "dump"])?;
+        let settings = parse_toml("the output of `containerd config dump`", &dump)?;
+        ensure!(config_paths(&settings).next().is_some(), "`containerd config dump` shows no config_path");
+        Ok(())
+    }
+
+    fn note_after_edit(&self) -> Option<&'static str> {
+        Some("containerd reads config.toml only at startup. Restart containerd to apply the change.")
+    }
+
+    fn watched_paths(&self) -> &'static [&'static str] {
+        &[DEFAULT_CONFIG, HOSTS_DIRECTORY]
+    }
+}
+
+fn read_service(machine: &Machine) -> Result<ServiceSettings> {
+    ServiceSettings::read(machine, "containerd.service", "containerd")
+}
+
+fn config_file(service: &ServiceSettings) -> &str {
+    service.flag_values(&["config", "c"]).pop().unwrap_or(DEFAULT_CONFIG)
+}
+
+fn registry_tables(settings: &Value) -> impl Iterator<Item = &Value> {
+    PLUGINS.into_iter().map(|plugin| &settings["plugins"][plugin]["registry"])
+}
+
+fn config_paths(settings: &Value) -> impl Iterator<Item = &str> {
+    registry_tables(settings).filter_map(|table| table["config_path"].as_str()).filter(|path| !path.is_empty())
+}
+
+/// Returns the `config_path` that the file or its imports set. Fails if they have settings that rule out that key.
+fn read_hosts_directory(machine: &Machine, path: &str, text: &str) -> Result<Option<String>> {
+    let main = parse_toml(path, text)?;
+    let is_cri_disabled = strings(&main["disabled_plugins"]).any(|name| name == "cri" || PLUGINS.contains(&name));
+    ensure!(!is_cri_disabled, "{path} disables the CRI plugin, so this containerd does not pull images for Kubernetes");
+    ensure!(
+        main["version"].as_u64().is_some_and(|version| version >= 2) || entries(&main).next().is_none(),
+        "{path} has the format of version 1. Convert it to version 2 or later"
+    );
+    let base = split_path(path).0;
+    let patterns = strings(&main["imports"]).map(|import| match import.starts_with('/') {
+        true => import.to_owned(),
+        false => format!("{base}/{import}"),
+    });
+    // Since version 2.2, containerd imports this directory by default.
+    let imports: Vec<String> = patterns
+        .chain(["/etc/containerd/conf.d/*.toml".to_owned()])
+        .flat_map(|pattern| machine.glob(&pattern))
+        .collect();
+    let mut files = vec![(path.to_owned(), main)];
+    for import in imports.into_iter().filter(|import| import != path) {
+        let settings = parse_toml(&import, &machine.read_lossy(&import)?)?;
+        files.push((import, settings));
+    }
+    let mut directory = None;
+    for (path, settings) in &files {
+        for table in registry_tables(settings) {
+            let has_tls = entries(&table["configs"]).any(|(_, config)| config.get("tls").is_some());
+            let has_mirrors = entries(&table["mirrors"]).next().is_some();
+            ensure!(!has_mirrors, "{path} sets registry.mirrors, which containerd does not accept with config_path");
+            ensure!(!has_tls, "{path} sets TLS options in registry.configs, which containerd rejects with config_path");
+        }
+        if let Some(configured) = config_paths(settings).last() {
+            ensure!(
+                configured.starts_with('/') && !configured.contains(':'),
+                "config_path in {path} is not a single absolute path, and some versions of containerd ignore a list"
+            );
+            directory = Some(configured.trim_end_matches('/').to_owned());
+        }
+    }
+    Ok(directory)
+}
+
+/// Adds `config_path` to a file in which it is missing or empty.
+fn with_config_path(path: &str, text: &str) -> Result<String> {
+    let document = parse_document(path, text)?;
+    let version = document.get("version").and_then(|version| version.as_integer());
+    let plugin = PLUGINS[usize::from(version >= Some(3))];
+    let table = document.get("plugins").and_then(|plugins| plugins.get(plugin)?.get("registry"));
+    let has_header = |table: &&toml_edit::Item| table.as_table().is_some_and(|t| !t.is_implicit() && !t.is_dotted());
+    let key_line = format!("  config_path = \"{HOSTS_DIRECTORY}\"{ADDED}");
+
+    let mut lines: Vec<String> = text.split('\n').map(str::to_owned).collect();
+    if let Some(table) = table.filter(has_header) {
+        // `containerd config default` writes the key with an empty value.
+        if let Some(index) = table.get("config_path").and_then(|empty| line_of(text, empty)) {
+            lines[index].insert_str(0, DISABLED);
+        }
+        lines.insert(line_of(text, table).context("the registry table has no position")? + 1, key_line);
+    } else {
+        let version_line = version.is_none().then(|| format!("version = 2{ADDED}"));
+        let header = format!("[plugins.\"{plugin}\".registry]{ADDED}");
+        let end = lines.len() - usize::from(text.is_empty() || text.ends_with('\n'));
+        lines.splice(end..end, version_line.into_iter().chain([header, key_line]));
+    }
+    let edited = lines.join("\n");
+    match parse_toml(path, &edited) {
+        Ok(settings) if config_paths(&settings).eq([HOSTS_DIRECTORY]) => Ok(edited),
+        _ => bail!("{path} defines the registry table inline or with dotted keys. Set config_path yourself"),
+    }
+}
+
+/// Reverts `with_config_path`, and the edit of an earlier release. Returns `None` if the setup has created the file.
+/// Lines that the administrator's later settings depend on are kept, without their marker.
+fn without_own_lines(machine: &Machine, text: Option<String>) -> Option<String> {
+    let mut text = text?;
+    if machine.exists(units::PYTHON_PROXY) {
+        text = mark_lines_of_earlier_release(&text);
+    }
+    if !text.contains(ADDED) {
+        return Some(text);
+    }
+    let is_key_needed = !read_host_directories(machine, HOSTS_DIRECTORY).is_empty();
+    let is_created = text.starts_with(NEW_FILE);
+    let lines = text.strip_prefix(NEW_FILE).unwrap_or(&text).split('\n');
+    let is_setting = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
+    let mut kept: Vec<&str> = Vec::new();
+    // Going backwards, the settings after a line are known when the line is reached.
+    let mut next_setting: Option<&str> = None;
+    for line in lines.rev() {
+        let line = match line.trim_end_matches('\r').strip_suffix(ADDED) {
+            None if is_key_needed => Some(line),
+            None => Some(line.strip_prefix(DISABLED).unwrap_or(line)),
+            Some(header) if header.starts_with('[') => {
+                next_setting.filter(|next| !next.trim_start().starts_with('[')).map(|_| header)
+            }
+            Some(version) if version.starts_with("version") => next_setting.map(|_| version),
+            Some(key) => is_key_needed.then_some(key),
+        };
+        next_setting = line.filter(is_setting).or(next_setting);
+        kept.extend(line);
+    }
+    kept.reverse();
+    Some(kept.join("\n")).filter(|text| !is_created || !text.is_empty())
+}
+
+/// Gives markers to the lines that the Python setup added. It appended a table, or replaced an empty value.
+fn mark_lines_of_earlier_release(text: &str) -> String {
+    let key = format!("  config_path = \"{HOSTS_DIRECTORY}\"");
+    for header in PLUGINS.map(|plugin| format!("[plugins.\"{plugin}\".registry]")) {
+        if let Some(original) = text.strip_suffix(&format!("\n{header}\n{key}\n")) {
+            return match original {
+                "" => format!("{NEW_FILE}version = 2{ADDED}\n{header}{ADDED}\n{key}{ADDED}\n"),
+                _ => format!("{original}\n{header}{ADDED}\n{key}{ADDED}"),
+            };
+        }
+    }
+    text.replace(&format!("{key}\n{DISABLED}"), &format!("{key}{ADDED}\n{DISABLED}"))
+}

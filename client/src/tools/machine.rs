@@ -1,0 +1,259 @@
+//! The file system of the machine that is being set up. All paths are absolute paths inside that machine. Symbolic
+//! links are resolved here, so that a link in an image under `--root` never leads to the host's files.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown, symlink};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::fs::{Access, XattrFlags};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use super::INSTALL_DIRECTORY;
+use super::host::Host;
+use super::remotes::LIST_DIRECTORY;
+
+/// Larger files are not settings, and are not read.
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+/// The same limit as the kernel's.
+const MAX_LINKS_IN_PATH: usize = 40;
+
+/// The state of a path that exists.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Content {
+    File { text: String, mode: u32 },
+    Link(String),
+}
+
+impl Content {
+    /// Returns a file that everybody can read.
+    pub(super) fn file(text: String) -> Self {
+        Self::File { text, mode: 0o644 }
+    }
+}
+
+pub(super) struct Machine<'a> {
+    pub(super) root: PathBuf,
+    pub(super) host: &'a dyn Host,
+    /// False for an image under `--root`, whose programs and services cannot be run.
+    pub(super) is_running_system: bool,
+}
+
+impl Machine<'_> {
+    /// Returns the path at which this process finds `path`, whose links must have been resolved.
+    fn locate(&self, path: &str) -> PathBuf {
+        self.root.join(path.trim_start_matches('/'))
+    }
+
+    /// Like `locate`, but resolves all links except for the last component.
+    pub(super) fn locate_entry(&self, path: &str) -> Result<PathBuf> {
+        let (directory, name) = split_path(path);
+        Ok(self.locate(&self.resolve(directory)?).join(name))
+    }
+
+    /// Resolves all symbolic links in `path`, which does not have to exist.
+    pub(super) fn resolve(&self, path: &str) -> Result<String> {
+        let mut pending: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
+        let (mut resolved, mut links) = (String::new(), 0);
+        while let Some(name) = pending.pop() {
+            match name.as_str() {
+                "" | "." => {}
+                ".." => resolved.truncate(split_path(&resolved).0.len()),
+                name => match fs::read_link(self.locate(&resolved).join(name)) {
+                    Ok(target) => {
+                        links += 1;
+                        ensure!(links <= MAX_LINKS_IN_PATH, "{path} is a loop of symbolic links");
+                        if target.is_absolute() {
+                            resolved.clear();
+                        }
+                        pending.extend(target.to_string_lossy().rsplit('/').map(str::to_owned));
+                    }
+                    Err(_) => resolved = format!("{resolved}/{name}"),
+                },
+            }
+        }
+        Ok(resolved)
+    }
+
+    pub(super) fn exists(&self, path: &str) -> bool {
+        self.resolve(path).is_ok_and(|resolved| self.locate(&resolved).exists())
+    }
+
+    /// Returns the path of a program in one of the system's directories.
+    pub(super) fn find_program(&self, name: &str) -> Option<String> {
+        let directories = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+        directories.iter().map(|directory| format!("{directory}/{name}")).find(|path| self.exists(path))
+    }
+
+    /// Returns the sorted paths that match `pattern`, in which each component can have one `*`.
+    pub(super) fn glob(&self, pattern: &str) -> Vec<String> {
+        let mut paths = vec![String::new()];
+        for component in pattern.split('/').filter(|component| !component.is_empty()) {
+            paths = paths.iter().flat_map(|directory| self.matching_entries(directory, component)).collect();
+        }
+        paths.sort();
+        paths
+    }
+
+    fn matching_entries(&self, directory: &str, pattern: &str) -> Vec<String> {
+        let Ok(located) = self.resolve(directory).map(|resolved| self.locate(&resolved)) else { return Vec::new() };
+        let names: Vec<String> = match pattern.split_once('*') {
+            None => located.join(pattern).symlink_metadata().into_iter().map(|_| pattern.to_owned()).collect(),
+            Some((start, end)) => (fs::read_dir(located).into_iter().flatten().flatten())
+                .map(|entry| entry.file_name().to_string_lossy().into_owned())
+                .filter(|name| name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)))
+                .filter(|name| !name.starts_with('.'))
+                .collect(),
+        };
+        names.iter().map(|name| format!("{directory}/{name}")).collect()
+    }
+
+    /// Reads a text file, following links. Returns `None` if it does not exist.
+    pub(super) fn read(&self, path: &str) -> Result<Option<String>> {
+        let text = self.read_bytes(path)?.map(String::from_utf8).transpose();
+        text.ok().with_context(|| format!("{path} is not UTF-8 text"))
+    }
+
+    /// Reads a file that is only searched and never edited. A missing file is empty, and invalid bytes are replaced.
+    pub(super) fn read_lossy(&self, path: &str) -> Result<String> {
+        Ok(String::from_utf8_lossy(&self.read_bytes(path)?.unwrap_or_default()).into_owned())
+    }
+
+    fn read_bytes(&self, path: &str) -> Result<Option<Vec<u8>>> {
+        let resolved = self.resolve(path)?;
+        // A link to /dev/null is the usual way to mask a file.
+        if resolved == "/dev/null" {
+            return Ok(None);
+        }
+        let read = || {
+            // Without O_NONBLOCK, opening a FIFO would wait for a writer.
+            let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(self.locate(&resolved))?;
+            let metadata = file.metadata()?;
+            if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
+                return Err(io::Error::other("not a regular file of at most 16 MiB"));
+            }
+            let mut bytes = Vec::new();
+            file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).map(|_| bytes)
+        };
+        unless_missing(read()).with_context(|| format!("cannot read {path}"))
+    }
+
+    /// Returns the state of `path` itself, without following a link. Returns `None` if it does not exist.
+    pub(super) fn content(&self, path: &str) -> Result<Option<Content>> {
+        let located = self.locate_entry(path)?;
+        let metadata = unless_missing(located.symlink_metadata()).with_context(|| format!("cannot read {path}"))?;
+        Ok(match metadata {
+            None => None,
+            Some(metadata) if metadata.is_symlink() => {
+                Some(Content::Link(fs::read_link(located)?.to_string_lossy().into_owned()))
+            }
+            Some(metadata) => self.read(path)?.map(|text| Content::File { text, mode: metadata.mode() & 0o7777 }),
+        })
+    }
+
+    /// Returns whether something exists at `path` that the setup has not created.
+    pub(super) fn is_foreign(&self, path: &str) -> bool {
+        let is_in_own_directory =
+            [INSTALL_DIRECTORY, LIST_DIRECTORY].iter().any(|own| Path::new(path).starts_with(own));
+        match self.content(path) {
+            _ if is_in_own_directory => false,
+            Ok(None) => false,
+            Ok(Some(Content::Link(target))) => !target.contains("imirror"),
+            Ok(Some(Content::File { text, .. })) => !text.starts_with("# Written by imirror"),
+            Err(_) => true,
+        }
+    }
+
+    /// Fails if the administrator has protected `path`, or if it is a link that leads to no regular file.
+    pub(super) fn check_editable(&self, path: &str) -> Result<()> {
+        let resolved = self.resolve(path)?;
+        let located = self.locate(&resolved);
+        match located.metadata() {
+            Ok(metadata) if metadata.is_file() => {
+                // Lack of privileges is no reason, because other users than root can do a dry run.
+                let access = rustix::fs::access(&located, Access::WRITE_OK);
+                let is_protected =
+                    metadata.permissions().readonly() || matches!(access, Err(Errno::ROFS | Errno::PERM));
+                ensure!(!is_protected, "{path} is read-only");
+            }
+            _ if self.locate_entry(path)?.is_symlink() => bail!("{path} is a link to {resolved}, which is not a file"),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns the directories that `replace` would have to create for `path`, innermost first.
+    pub(super) fn missing_directories<'p>(&self, path: &'p str) -> Vec<&'p str> {
+        let ancestors = std::iter::successors(Some(split_path(path).0), |directory| Some(split_path(directory).0));
+        ancestors.take_while(|directory| !directory.is_empty() && !self.exists(directory)).collect()
+    }
+
+    /// Replaces or deletes `path` atomically. A replaced file keeps its owner and its extended attributes.
+    pub(super) fn replace(&self, path: &str, content: Option<&Content>) -> Result<()> {
+        let target = self.locate_entry(path)?;
+        let temporary = target.with_file_name(format!(".{}.imirror.new", split_path(path).1));
+        // An interrupted run may have left the temporary file behind. Any error recurs when it is created.
+        let _ = fs::remove_file(&temporary);
+        let result = match content {
+            Some(content) => create_like(&temporary, content, &target).and_then(|()| fs::rename(&temporary, &target)),
+            None => unless_missing(fs::remove_file(&target)).map(drop),
+        };
+        let _ = fs::remove_file(&temporary);
+        result.with_context(|| format!("cannot change {path}"))
+    }
+
+    /// Removes the temporary file that an interrupted `replace` may have left next to `path`.
+    pub(super) fn remove_temporary_file(&self, path: &str) {
+        let (directory, name) = split_path(path);
+        let _ = self.replace(&format!("{directory}/.{name}.imirror.new"), None);
+    }
+
+    /// Removes a directory, unless it is missing or contains something.
+    pub(super) fn remove_directory_if_empty(&self, path: &str) {
+        let _ = self.locate_entry(path).map(fs::remove_dir);
+    }
+}
+
+/// Splits a path into its directory, which is empty for the root directory, and its last component.
+pub(super) fn split_path(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Creates `path` with the owner and the extended attributes of `model`, if that is a file.
+fn create_like(path: &Path, content: &Content, model: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    match content {
+        Content::Link(target) => symlink(target, path),
+        Content::File { text, mode } => {
+            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+            if let Some(metadata) = model.symlink_metadata().ok().filter(|metadata| metadata.is_file()) {
+                fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;
+                copy_extended_attributes(model, &file);
+            }
+            file.write_all(text.as_bytes())?;
+            file.set_permissions(Permissions::from_mode(*mode))?;
+            file.sync_all()
+        }
+    }
+}
+
+/// Copies the SELinux label and the access control list, where the file system supports them.
+fn copy_extended_attributes(source: &Path, target: &File) {
+    let mut value = [0_u8; 4096];
+    for name in ["security.selinux", "system.posix_acl_access"] {
+        if let Ok(length) = rustix::fs::getxattr(source, name, &mut value[..]) {
+            let _ = rustix::fs::fsetxattr(target, name, &value[..length], XattrFlags::empty());
+        }
+    }
+}

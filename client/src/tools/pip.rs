@@ -1,0 +1,167 @@
+//! pip. It has no fallback, so its settings are a link that leads nowhere unless the proxy is available.
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::environment::{check_login_proxies, read_login_variables};
+use super::formats::ini::{LineKind, parse_ini};
+use super::machine::Machine;
+use super::plan::{Edit, Plan, proxy_path};
+use super::{PROXY_ADDRESS, Tool};
+
+const MAIN_CONFIG: &str = "/etc/pip.conf";
+
+/// The possible places for the link. The first has the lower precedence, so that /etc/pip.conf can override it.
+const LINK_PATHS: [&str; 2] = ["/etc/xdg/pip/pip.conf", MAIN_CONFIG];
+
+/// The other files that apply to all users: those of desktop sessions, of the distribution, and of each installation.
+const OTHER_CONFIGS: [&str; 4] =
+    ["/etc/xdg/*/pip/pip.conf", "/usr/share/pip/pip.conf", "/usr/pip.conf", "/usr/local/pip.conf"];
+
+/// Options that choose an index or say how to reach it.
+const INDEX_OPTIONS: [&str; 7] =
+    ["index-url", "pypi-url", "extra-index-url", "no-index", "proxy", "cert", "client-cert"];
+
+pub(super) struct Pip;
+
+impl Tool for Pip {
+    fn name(&self) -> &'static str {
+        "pip"
+    }
+
+    fn is_installed(&self, machine: &Machine) -> bool {
+        find_pip(machine).is_some()
+    }
+
+    fn opt_in_cost(&self) -> Option<&'static str> {
+        Some(
+            "pip has no fallback, so it fails if the local proxy breaks, and pip-compile copies the proxy's URL into \
+             requirements.txt.",
+        )
+    }
+
+    fn plan(&self, machine: &Machine) -> Result<Plan> {
+        check_login_proxies(machine)?;
+        for name in read_login_variables(machine).keys() {
+            let is_index_option = name.strip_prefix("PIP_").is_some_and(is_index_option);
+            ensure!(!is_index_option, "the login environment sets {name}");
+        }
+        let configs = LINK_PATHS.iter().chain(&OTHER_CONFIGS).flat_map(|pattern| machine.glob(pattern));
+        for path in configs.filter(|path| machine.is_foreign(path)) {
+            check_config(&path, &without_earlier_index(&machine.read_lossy(&path)?).unwrap_or_default())?;
+        }
+        let index = PublicIndex::read(machine)?;
+        let mut plan = Plan::default();
+        let settings =
+            plan.write_while_proxy_runs("pip.conf", &format!("[global]\nindex-url = {}\n", index.proxy_url()));
+        match LINK_PATHS.into_iter().find(|path| !machine.is_foreign(path)) {
+            Some(path) => plan.link(path, settings),
+            // An earlier release has added the index to the administrator's file, and there it stays.
+            None => match machine.read(MAIN_CONFIG)?.filter(|text| text.contains(&index.proxy_url())) {
+                Some(text) => plan.edit(MAIN_CONFIG, text),
+                None => bail!("both {} exist, and one of them has to become a link", LINK_PATHS.join(" and ")),
+            },
+        }
+        index.add_probe(&mut plan);
+        plan.notes.push(
+            "pip-compile copies the local proxy's URL into requirements.txt unless you pass --no-emit-index-url. Users \
+             who set http_proxy must add 127.0.0.1 to no_proxy."
+                .to_owned(),
+        );
+        Ok(plan)
+    }
+
+    fn revert(&self, machine: &Machine) -> Result<Vec<Edit>> {
+        if !machine.is_foreign(MAIN_CONFIG) || !machine.read_lossy(MAIN_CONFIG)?.contains(PROXY_ADDRESS) {
+            return Ok(Vec::new());
+        }
+        let text = without_earlier_index(&machine.read(MAIN_CONFIG)?.unwrap_or_default());
+        Ok(vec![Edit { path: MAIN_CONFIG.to_owned(), text }])
+    }
+
+    /// Lists the settings that apply to all users, in case this pip reads a file that `plan` does not know.
+    fn validate(&self, machine: &Machine) -> Result<()> {
+        let program = find_pip(machine).context("pip is not installed")?;
+        let listing = machine.host.run(&["env", "HOME=/nonexistent", &program, "config", "list"])?;
+        for (key, value) in listing.lines().filter_map(|line| line.split_once('=')) {
+            let is_index_option = key.rsplit('.').next().is_some_and(is_index_option);
+            ensure!(!is_index_option || value.contains(PROXY_ADDRESS), "`pip config list` shows {key}");
+        }
+        Ok(())
+    }
+
+    fn watched_paths(&self) -> &'static [&'static str] {
+        &LINK_PATHS
+    }
+}
+
+fn find_pip(machine: &Machine) -> Option<String> {
+    machine.find_program("pip3").or_else(|| machine.find_program("pip"))
+}
+
+fn is_index_option(key: &str) -> bool {
+    INDEX_OPTIONS.contains(&key.trim_start_matches('-').to_lowercase().replace('_', "-").as_str())
+}
+
+fn check_config(path: &str, text: &str) -> Result<()> {
+    for (number, line) in (1..).zip(parse_ini(text, &['=', ':'])) {
+        match line.kind {
+            LineKind::Entry { key, .. } if is_index_option(key) => bail!("{path} sets {key}"),
+            LineKind::Other if !line.text.starts_with([' ', '\t']) => bail!("{path} is invalid in line {number}"),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Removes the line that an earlier release added to /etc/pip.conf. Returns `None` if that release created the file.
+fn without_earlier_index(text: &str) -> Option<String> {
+    let own_url = format!("http://{PROXY_ADDRESS}/");
+    let mut lines = parse_ini(text, &['=', ':']);
+    let is_own = |(key, url): (&str, &str)| key == "index-url" && url.starts_with(&own_url);
+    let Some(index) = lines.iter().position(|line| line.entry().is_some_and(is_own)) else {
+        return Some(text.to_owned());
+    };
+    let removed = lines.remove(index);
+    // The form without spaces came with its own `[global]`, which must stay if keys have been added under it.
+    let next = lines[index..].iter().find(|line| line.kind != LineKind::Blank);
+    if index == 1 && removed.text.starts_with("index-url=") && next.is_none_or(|line| line.kind == LineKind::Header) {
+        lines.remove(0);
+    }
+    let text: String = lines.iter().map(|line| line.text).collect();
+    let text = if removed.text.ends_with('\n') { &text } else { text.trim_end_matches('\n') };
+    Some(text.to_owned()).filter(|text| !text.is_empty())
+}
+
+/// The public Python package index, as the installed pip knows it.
+pub(super) struct PublicIndex {
+    pub(super) host: String,
+    pub(super) file_host: String,
+}
+
+impl PublicIndex {
+    pub(super) fn read(machine: &Machine) -> Result<Self> {
+        let sources = ["/usr", "/usr/local"].into_iter().flat_map(|prefix| {
+            machine.glob(&format!("{prefix}/lib*/python3*/*-packages/pip/_internal/models/index.py"))
+        });
+        (sources.filter_map(|path| machine.read_lossy(&path).ok()).find_map(|source| Self::parse(&source)))
+            .context("cannot find a pip installation from which to read the URL of the public index")
+    }
+
+    /// Reads the two strings in `PyPI = PackageIndex(URL, file_storage_domain=HOST)`.
+    fn parse(source: &str) -> Option<Self> {
+        let (_, call) = source.split_once("\nPyPI = PackageIndex(")?;
+        let mut literals = call.split(')').next()?.split(['"', '\'']).skip(1).step_by(2);
+        let host = literals.next()?.strip_prefix("https://")?.trim_end_matches('/').to_owned();
+        let file_host = literals.next()?.to_owned();
+        let is_host_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-'));
+        (is_host_name(&host) && is_host_name(&file_host)).then_some(Self { host, file_host })
+    }
+
+    pub(super) fn proxy_url(&self) -> String {
+        format!("http://{PROXY_ADDRESS}{}/simple/", proxy_path(&self.host))
+    }
+
+    pub(super) fn add_probe(&self, plan: &mut Plan) {
+        plan.probe(format!("packages of {}", self.host), format!("{}/simple/pip/", proxy_path(&self.host)));
+    }
+}

@@ -1,0 +1,160 @@
+//! podman, buildah, skopeo and CRI-O. A drop-in gives each registry a mirror. It would replace all other settings of
+//! that registry, so a registry that has any is left alone.
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use yaml_rust2::{Yaml, YamlLoader};
+
+use super::environment::{check_proxy_is_kept, read_login_variables};
+use super::formats::shell::split_assignment;
+use super::formats::toml::parse_toml;
+use super::formats::{elements, entries, parse_json, strings};
+use super::machine::Machine;
+use super::plan::Plan;
+use super::registries::{Restriction, read_host_directories, select_registries};
+use super::service_settings::ServiceSettings;
+use super::{PROXY_ADDRESS, Tool};
+
+const DROP_IN: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
+
+const SYSTEM_DIRECTORIES: [&str; 3] = ["/etc/containers", "/usr/share/containers", "/etc/crio"];
+
+/// The drop-in also applies to users who have a policy of their own.
+const USER_DIRECTORIES: [&str; 2] = ["/root/.config/containers", "/home/*/.config/containers"];
+
+/// Parses the text of the file at a path.
+type RestrictionParser = fn(&str, &str) -> Result<Vec<Restriction>>;
+
+/// The files in each directory, and their parsers.
+const SETTINGS_FILES: [(&str, RestrictionParser); 5] = [
+    ("registries.conf", parse_registries_conf),
+    ("registries*.conf.d/*.conf", parse_registries_conf),
+    ("policy.json", parse_signature_policy),
+    ("policies/*.json", parse_signature_policy),
+    ("registries*.d/*.yaml", parse_signature_locations),
+];
+
+pub(super) struct Podman;
+
+impl Tool for Podman {
+    fn name(&self) -> &'static str {
+        "podman"
+    }
+
+    fn is_installed(&self, machine: &Machine) -> bool {
+        machine.exists("/etc/containers")
+    }
+
+    fn plan(&self, machine: &Machine) -> Result<Plan> {
+        check_proxies(machine)?;
+        let mut plan = Plan::default();
+        let registries = select_registries(self.name(), &read_restrictions(machine)?, &mut plan);
+        let table = |registry: &&str| {
+            format!(
+                "[[registry]]\nlocation = \"{registry}\"\n\
+                 [[registry.mirror]]\nlocation = \"{PROXY_ADDRESS}/{registry}\"\ninsecure = true\n"
+            )
+        };
+        if !registries.is_empty() {
+            plan.write(DROP_IN, &registries.iter().map(table).collect::<Vec<_>>().join("\n"));
+        }
+        Ok(plan)
+    }
+
+    /// `login --get-login` loads the registry settings without creating storage or using the network. It then fails for
+    /// other reasons, because there is no login.
+    fn validate(&self, machine: &Machine) -> Result<()> {
+        let Some(program) = machine.find_program("skopeo").or_else(|| machine.find_program("podman")) else {
+            return Ok(());
+        };
+        match machine.host.run(&[&program, "login", "--get-login", PROXY_ADDRESS]) {
+            Err(error) if error.to_string().contains("registries configuration") => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn watched_paths(&self) -> &'static [&'static str] {
+        &[
+            "/etc/containers",
+            "/etc/containers/certs.d",
+            "/etc/containers/registries.conf.d",
+            "/etc/containers/registries.d",
+        ]
+    }
+}
+
+fn check_proxies(machine: &Machine) -> Result<()> {
+    check_proxy_is_kept(machine, &read_login_variables(machine), "the login environment")?;
+    check_proxy_is_kept(machine, &ServiceSettings::read(machine, "crio.service", "crio")?.variables, "crio.service")?;
+    for path in matching_files(machine, &SYSTEM_DIRECTORIES, "containers.conf").chain(matching_files(
+        machine,
+        &SYSTEM_DIRECTORIES,
+        "containers.conf.d/*.conf",
+    )) {
+        let settings = parse_toml(&path, &machine.read_lossy(&path)?)?;
+        let assignments = strings(&settings["engine"]["env"]).filter_map(split_assignment);
+        let variables = assignments.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        check_proxy_is_kept(machine, &variables, &path)?;
+    }
+    Ok(())
+}
+
+fn matching_files(machine: &Machine, directories: &[&str], pattern: &str) -> impl Iterator<Item = String> {
+    let paths = directories.iter().flat_map(move |directory| machine.glob(&format!("{directory}/{pattern}")));
+    paths.filter(|path| machine.is_foreign(path))
+}
+
+fn read_restrictions(machine: &Machine) -> Result<Vec<Restriction>> {
+    let mut restrictions = Vec::new();
+    for (pattern, parse) in SETTINGS_FILES {
+        let read = |path: String| parse(&path, &machine.read_lossy(&path)?);
+        for path in matching_files(machine, &SYSTEM_DIRECTORIES, pattern) {
+            restrictions.extend(read(path)?);
+        }
+        // A user's broken file affects only that user, with or without the mirror.
+        restrictions.extend(matching_files(machine, &USER_DIRECTORIES, pattern).flat_map(read).flatten());
+    }
+    for directory in ["/etc/containers/certs.d", "/etc/docker/certs.d"] {
+        restrictions.extend(read_host_directories(machine, directory));
+    }
+    Ok(restrictions)
+}
+
+/// Returns every registry that a `registries.conf` mentions, in the current format or in version 1.
+fn parse_registries_conf(path: &str, text: &str) -> Result<Vec<Restriction>> {
+    let settings = parse_toml(path, text)?;
+    let current = elements(&settings["registry"]).flat_map(|table| [&table["prefix"], &table["location"]]);
+    let version_1 =
+        ["block", "insecure"].into_iter().flat_map(|list| elements(&settings["registries"][list]["registries"]));
+    let scopes = current.chain(version_1).filter_map(Value::as_str).filter(|scope| !scope.is_empty());
+    Ok(scopes.map(|scope| Restriction::new(scope, format!("{path} has other settings"))).collect())
+}
+
+/// Returns the scopes whose images must be signed. The tools look for signatures under the name of the mirror, and
+/// would reject these images. A plain `reject` applies to the image's own name, so a mirror does not affect it.
+fn parse_signature_policy(path: &str, text: &str) -> Result<Vec<Restriction>> {
+    let policy = parse_json(path, text)?;
+    let scopes = &policy["transports"]["docker"];
+    let default = scopes.get("").is_none().then_some(("", &policy["default"]));
+    let needs_signature =
+        |requirement: &Value| !matches!(requirement["type"].as_str(), Some("insecureAcceptAnything" | "reject"));
+    let rules = entries(scopes).map(|(scope, requirements)| (scope.as_str(), requirements)).chain(default);
+    let signed = rules.filter(|(_, requirements)| elements(requirements).any(needs_signature));
+    Ok(signed.map(|(scope, _)| Restriction::new(scope, format!("{path} requires signatures"))).collect())
+}
+
+/// Returns the scopes for which `registries.d` says where to read signatures. `skopeo copy` would lose them.
+fn parse_signature_locations(path: &str, text: &str) -> Result<Vec<Restriction>> {
+    let documents = YamlLoader::load_from_str(text).with_context(|| format!("{path} is not valid YAML"))?;
+    let reads_signatures = |settings: &Yaml| {
+        let mut locations = ["lookaside", "sigstore"].into_iter().filter_map(|key| settings[key].as_str());
+        settings["use-sigstore-attachments"].as_bool() == Some(true) || locations.any(|url| url.starts_with("http"))
+    };
+    let rules = documents.iter().flat_map(|document| {
+        let scopes = document["docker"].as_hash().into_iter().flatten();
+        let scopes = scopes.filter_map(|(scope, settings)| Some((scope.as_str()?, settings)));
+        scopes.chain([("", &document["default-docker"])])
+    });
+    let signed = rules.filter(|(_, settings)| reads_signatures(settings));
+    Ok(signed.map(|(scope, _)| Restriction::new(scope, format!("{path} configures signatures"))).collect())
+}

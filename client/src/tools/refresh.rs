@@ -1,0 +1,39 @@
+//! Keeps imirror's own files in line with the settings that they were derived from. A remote can get another URL, and
+//! an administrator can ban a registry after the setup. systemd runs a refresh when such a setting changes, at boot,
+//! and once a day. A refresh never edits other files, and writes only paths that the setup has listed.
+
+use anyhow::Result;
+
+use super::inventory::Inventory;
+use super::machine::{Machine, split_path};
+use super::remotes::MirrorLists;
+use super::{TOOLS, Tool, units};
+
+/// Refreshes all tools that are set up, and returns the errors of those that could not be refreshed.
+pub(super) fn refresh_tools(machine: &Machine, inventory: &Inventory) -> Vec<anyhow::Error> {
+    let tools: Vec<_> = TOOLS.iter().filter(|tool| inventory.is_set_up(tool.name())).collect();
+    let mut errors = Vec::new();
+    // Downloads can be slow, so local changes come first. The last pass covers the changes during the downloads,
+    // because systemd does not start a service again while it is running.
+    for mirror_lists in [MirrorLists::Reuse, MirrorLists::Download, MirrorLists::Reuse] {
+        errors = tools.iter().filter_map(|tool| refresh_tool(machine, inventory, **tool, mirror_lists).err()).collect();
+    }
+    errors
+}
+
+fn refresh_tool(machine: &Machine, inventory: &Inventory, tool: &dyn Tool, mirror_lists: MirrorLists) -> Result<()> {
+    let files = tool.refreshed_files(machine, mirror_lists)?;
+    for path in inventory.files_of(tool.name()) {
+        let wanted = files.get(path);
+        if units::is_shared_file(path) || machine.is_foreign(path) || machine.content(path)?.as_ref() == wanted {
+            continue;
+        }
+        machine.replace(path, wanted)?;
+        // For containerd, even an empty directory for a registry hides the administrator's `_default` directory.
+        let directory = split_path(path).0;
+        if wanted.is_none() && inventory.has_created_directory(directory) {
+            machine.remove_directory_if_empty(directory);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,78 @@
+//! What podman, containerd and Docker have in common.
+
+use super::PROXY_ADDRESS;
+use super::machine::{Machine, split_path};
+use super::plan::Plan;
+
+pub(super) const DOCKER_HUB: &str = "docker.io";
+
+/// The well-known public registries. Others are not cached, because they may be internal and require passwords.
+const REGISTRIES: [&str; 8] = [
+    DOCKER_HUB,
+    "ghcr.io",
+    "quay.io",
+    "registry.k8s.io",
+    "mcr.microsoft.com",
+    "public.ecr.aws",
+    "nvcr.io",
+    "registry.gitlab.com",
+];
+
+/// An administrator's setting that rules out a mirror for some registries.
+#[derive(Debug)]
+pub(super) struct Restriction {
+    /// `HOST[:PORT][/PATH]`, `*.DOMAIN`, or an empty string for all registries.
+    pub(super) scope: String,
+    pub(super) reason: String,
+}
+
+impl Restriction {
+    pub(super) fn new(scope: &str, reason: impl Into<String>) -> Self {
+        Self { scope: scope.to_owned(), reason: reason.into() }
+    }
+
+    /// Returns whether the setting applies to any image of `registry`, under any of the registry's names.
+    fn covers(&self, registry: &str) -> bool {
+        let scope = self.scope.split_once("://").map_or(self.scope.as_str(), |(_, rest)| rest);
+        // containerd writes HOST:PORT as HOST_PORT_ in the names of directories.
+        let host = scope.split(['/', ':', '_']).next().unwrap_or_default().to_lowercase();
+        let aliases: &[&str] = if registry == DOCKER_HUB { &["index.docker.io", "registry-1.docker.io"] } else { &[] };
+        let matches = |name: &&str| host.strip_prefix('*').map_or(*name == host, |domain| name.ends_with(domain));
+        self.scope.is_empty() || [registry].iter().chain(aliases).any(matches)
+    }
+}
+
+/// Returns the registries that no restriction covers. Records the others in `plan`, and adds a probe.
+pub(super) fn select_registries(tool: &str, restrictions: &[Restriction], plan: &mut Plan) -> Vec<&'static str> {
+    let mut selected = REGISTRIES.to_vec();
+    for restriction in restrictions {
+        let covered: Vec<&str> = selected.extract_if(.., |registry| restriction.covers(registry)).collect();
+        if !covered.is_empty() {
+            plan.skip(format_args!("{} with {tool}", covered.join(", ")), &restriction.reason);
+        }
+    }
+    if !selected.is_empty() {
+        plan.probe(format!("images of {}", selected.join(", ")), "/v2/");
+    }
+    selected
+}
+
+/// Returns a restriction for each registry that has somebody else's files under a `certs.d` directory. Such files are
+/// mirrors, certificate authorities or client certificates. `_default` applies to every registry without a directory.
+pub(super) fn read_host_directories(machine: &Machine, directory: &str) -> Vec<Restriction> {
+    let foreign_files = machine.glob(&format!("{directory}/*/*")).into_iter().filter(|path| machine.is_foreign(path));
+    let restriction = |path: String| {
+        let name = split_path(split_path(&path).0).1;
+        Restriction::new(if name == "_default" { "" } else { name }, format!("{path} has other settings"))
+    };
+    foreign_files.map(restriction).collect()
+}
+
+/// Writes one `hosts.toml` for each registry. `_default` is avoided because it would also apply to internal registries.
+pub(super) fn write_hosts_files(directory: &str, registries: &[&str], plan: &mut Plan) {
+    // The "resolve" capability is omitted, so that tags are resolved by the registry itself.
+    let text = format!("[host.\"http://{PROXY_ADDRESS}\"]\n  capabilities = [\"pull\"]\n  dial_timeout = \"200ms\"\n");
+    for registry in registries {
+        plan.write(format!("{directory}/{registry}/hosts.toml"), &text);
+    }
+}

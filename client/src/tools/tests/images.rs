@@ -1,0 +1,211 @@
+use super::*;
+
+const CRI: &str = "plugins.\"io.containerd.grpc.v1.cri\".registry";
+const CONTAINERD_HUB: &str = "/etc/containerd/certs.d/docker.io/hosts.toml";
+const DOCKER_HUB: &str = "/etc/docker/certs.d/docker.io/hosts.toml";
+const DOCKER_DROP_IN: &str = "/etc/systemd/system/docker.service.d/local.conf";
+
+#[test]
+fn podman_leaves_out_a_registry_that_any_setting_covers() {
+    let signed =
+        r#"{"default": [{"type": "reject"}], "transports": {"docker": {"docker.io/a": [{"type": "signedBy"}]}}}"#;
+    for (path, text) in [
+        ("/etc/containers/registries.conf", "[[registry]]\nlocation = 'docker.io'\nblocked = true"),
+        (
+            "/etc/containers/registries.conf",
+            "registry = [{ Prefix = \"docker.io/library\", location = \"example.org\" }]",
+        ),
+        ("/etc/containers/registries.conf", "[registries.block]\nregistries = ['index.docker.io']"),
+        ("/etc/containers/registries.conf.d/00.conf", "[[registry]]\nprefix = \"*.docker.io\"\nblocked = true"),
+        ("/usr/share/containers/registries.rootful.conf.d/a.conf", "[[registry]]\nlocation = \"docker.io:443\""),
+        ("/etc/containers/policy.json", signed),
+        ("/home/user/.config/containers/policy.json", signed),
+        ("/etc/containers/registries.d/a.yaml", "docker:\n  docker.io/a:\n    use-sigstore-attachments: true\n"),
+        ("/etc/containers/certs.d/docker.io/ca.crt", "a certificate"),
+    ] {
+        let machine = TestMachine::with(&[PODMAN, (path, text)]);
+        machine.check_round_trip(&[], |report| {
+            assert_reported(report, "podman", Kind::Skipped, &format!("docker.io with podman: {path}"));
+            let drop_in = machine.read(DROP_IN);
+            assert!(!drop_in.contains("docker.io") && drop_in.contains("127.0.0.1:3143/ghcr.io"), "{text}");
+        });
+    }
+}
+
+#[test]
+fn podman_is_left_alone_if_all_images_must_be_signed_or_its_settings_are_in_doubt() {
+    for (path, text, reason) in [
+        ("/etc/containers/policy.json", r#"{"default": [{"type": "sigstoreSigned"}]}"#, "requires signatures"),
+        ("/etc/containers/registries.conf", "a = 1\n[[registry]", "not valid TOML in line 2"),
+        ("/etc/containers/containers.conf", "[engine]\nenv = ['HTTPS_PROXY=http://example.org']", "sets a proxy"),
+        ("/etc/profile.d/proxy.sh", "P=http://example.org; export https_proxy=\"$P\"", "sets a proxy"),
+        (DROP_IN, "# The administrator's file", "somebody else's file"),
+    ] {
+        let machine = TestMachine::with(&[PODMAN, (path, text)]);
+        let before = machine.files();
+        let report = machine.set_up(&[]).to_string();
+        assert!(report.contains(reason), "{report}");
+        assert_eq!(machine.files(), before);
+    }
+}
+
+#[test]
+fn ban_after_the_setup_takes_effect_with_the_next_refresh() {
+    let machine = TestMachine::with(&[PODMAN, CONTAINERD]);
+    machine.set_up(&[]);
+    machine.file_list.borrow_mut().push_str("- /etc/containerd/certs.d/docker.io/\n");
+    machine.write(PODMAN.0, "[[registry]]\nlocation = 'docker.io'\nblocked = true");
+    machine.write("/etc/containerd/certs.d/_default/hosts.toml", "[host.'https://example.org']");
+    machine.refresh();
+    assert!(!machine.read(DROP_IN).contains("docker.io"));
+    assert!(!machine.has("/etc/containerd/certs.d/docker.io"));
+    machine.undo(&[]);
+    let config = machine.read(CONFIG_TOML);
+    assert!(
+        config.contains("config_path") && !config.contains("imirror"),
+        "the administrator's mirror needs it: {config}"
+    );
+}
+
+#[test]
+fn containerd_gets_config_path_in_any_layout_and_undo_restores_the_bytes() {
+    let texts = [
+        String::new(),
+        "# only a comment\n".to_owned(),
+        "version = 2".to_owned(),
+        "version = 3\r\n[plugins]\r\n".to_owned(),
+        format!("version = 2\n[{CRI}]\n  [{CRI}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
+        format!("version = 2\n[{CRI}.configs.\"example.org\".auth]\n    password = \"pw\"\n"),
+        format!("version = 2\n  [{CRI}] # comment\n    config_path = ''\n\n    [{CRI}.mirrors]\n[other]\na = 1\n"),
+    ];
+    for text in texts.iter().map(Some).chain([None]) {
+        let machine = TestMachine::with(&[CONTAINERD]);
+        text.inspect(|text| machine.write(CONFIG_TOML, text));
+        machine.check_round_trip(&[], |report| {
+            assert_reported(report, "containerd", Kind::Cached, "images of docker.io");
+            assert_reported(report, "containerd", Kind::Note, "Restart containerd");
+            assert!(machine.has(CONTAINERD_HUB));
+            let config = machine.read(CONFIG_TOML);
+            assert_eq!(config.contains("cri.v1.images"), config.contains("version = 3"), "{config}");
+        });
+    }
+}
+
+#[test]
+fn containerd_uses_the_file_of_its_unit_and_the_directory_of_its_file() {
+    let machine = TestMachine::with(&[
+        CONTAINERD,
+        ("/usr/lib/systemd/system/containerd.service", "[Service]\nExecStart=/usr/bin/containerd \\\n  -c /srv/c.toml"),
+        ("/srv/c.toml", &format!("version = 2\n\n[{CRI}]\n  config_path = \"/srv/hosts\"\n")),
+    ]);
+    machine
+        .check_round_trip(&[], |_| assert!(machine.has("/srv/hosts/quay.io/hosts.toml") && !machine.has(CONFIG_TOML)));
+}
+
+#[test]
+fn containerd_is_left_alone_if_config_path_could_do_harm() {
+    let mirrors = format!("version = 2\n[{CRI}.mirrors.\"docker.io\"]\nendpoint = []");
+    let configured = format!("version = 2\n[{CRI}]\nconfig_path = '/etc/containerd/certs.d'");
+    let proxy = "[Service]\nEnvironment=\"A=b\" \"HTTPS_PROXY=http://example.org\"";
+    for (text, other_file, reason) in [
+        (mirrors.as_str(), None, "sets registry.mirrors"),
+        (&format!("version = 2\n[{CRI}.configs.a.tls]\ninsecure_skip_verify = true"), None, "sets TLS options"),
+        ("version = 2\nimports = ['d/*.toml']", Some(("/etc/containerd/d/a.toml", mirrors.as_str())), "d/a.toml sets"),
+        (&format!("version = 2\n{CRI} = {{ config_path = '' }}"), None, "inline or with dotted keys"),
+        (&format!("version = 2\n[{CRI}]\nconfig_path = '/a:/b'"), None, "not a single absolute path"),
+        ("[plugins.cri]\nsandbox_image = 'a'", None, "format of version 1"),
+        ("disabled_plugins = ['cri']", None, "disables the CRI plugin"),
+        ("version = ", None, "not valid TOML"),
+        ("version = 2", Some(("/etc/containerd/certs.d/example.org/hosts.toml", "a")), "could change the effect"),
+        (&configured, Some(("/etc/containerd/certs.d/_default/hosts.toml", "a")), "_default/hosts.toml has other"),
+        ("version = 2", Some(("/etc/systemd/system/containerd.service.d/proxy.conf", proxy)), "sets a proxy"),
+    ] {
+        let machine = TestMachine::with(&[CONTAINERD, (CONFIG_TOML, text), other_file.unwrap_or(CONTAINERD)]);
+        let before = machine.files();
+        let report = machine.set_up(&[]).to_string();
+        assert!(report.contains(reason), "{report}");
+        assert_eq!(machine.files(), before);
+    }
+}
+
+#[test]
+fn undo_keeps_a_table_header_under_which_the_administrator_has_added_a_key() {
+    let machine = TestMachine::with(&[CONTAINERD]);
+    machine.set_up(&[]);
+    machine.write(CONFIG_TOML, &(machine.read(CONFIG_TOML) + "  other = 1\n"));
+    machine.undo(&[]);
+    assert_eq!(machine.read(CONFIG_TOML), format!("version = 2\n[{CRI}]\n  other = 1\n"));
+}
+
+#[test]
+fn docker_gets_a_mirror_in_any_layout_and_undo_restores_the_bytes() {
+    let texts = ["", "\n", "{}", "{ }\n", "{ \"a\": 1 }\n", "{\n\t\"a\": {\"b\": []}\n}", "\n{\"a\":1}"];
+    for text in texts.into_iter().map(Some).chain([None]) {
+        let machine = TestMachine::with(&[DOCKER]);
+        text.inspect(|text| machine.write(DAEMON_JSON, text));
+        machine.check_round_trip(&[], |_| {
+            let settings: serde_json::Value = serde_json::from_str(&machine.read(DAEMON_JSON)).unwrap();
+            assert_eq!(settings["registry-mirrors"], serde_json::json!(["http://127.0.0.1:3143"]));
+            assert!(machine.has(DOCKER_HUB));
+        });
+    }
+}
+
+#[test]
+fn undo_finds_the_docker_mirror_in_a_reformatted_file() {
+    for (edited, expected) in [
+        ("{\"a\": 1,\n \"registry-mirrors\": [\n  \"http://127.0.0.1:3143\"\n ]\n}", serde_json::json!({"a": 1})),
+        (r#"{"registry-mirrors": ["http://127.0.0.1:3143", "b"]}"#, serde_json::json!({"registry-mirrors": ["b"]})),
+    ] {
+        let machine = TestMachine::with(&[DOCKER]);
+        machine.set_up(&[]);
+        machine.write(DAEMON_JSON, edited);
+        machine.undo(&[]);
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&machine.read(DAEMON_JSON)).unwrap(), expected);
+    }
+}
+
+#[test]
+fn docker_hub_is_left_alone_if_docker_has_a_mirror_anywhere() {
+    let unit = "[Service]\nEnvironmentFile=-/etc/default/docker\nExecStart=/usr/bin/dockerd -H fd:// $DOCKER_OPTS";
+    for file in [
+        (DAEMON_JSON, r#"{"registry-mirrors": ["https://example.org"]}"#),
+        (DAEMON_JSON, r#"{"insecure-registries": ["docker.io"]}"#),
+        (DOCKER_DROP_IN, "[Service]\nExecStart=\nExecStart=/usr/bin/dockerd --registry-mirror=https://example.org"),
+        (DOCKER_DROP_IN, "[Service]\nEnvironment='DOCKER_OPTS=--debug --registry-mirror https://example.org'"),
+        (DOCKER_DROP_IN, "[Service]\nExecStart=\nExecStart=/bin/sh -c 'exec dockerd --registry-mirror=a'"),
+        ("/etc/default/docker", "# Options\nDOCKER_OPTS=\"--debug\n  --registry-mirror=https://example.org\"\n"),
+    ] {
+        let machine = TestMachine::with(&[DOCKER, ("/lib/systemd/system/docker.service", unit), file]);
+        machine.check_round_trip(&[], |report| {
+            assert_reported(report, "docker", Kind::Skipped, "docker.io with docker");
+            assert!(!machine.has(DOCKER_HUB) && machine.has("/etc/docker/certs.d/ghcr.io/hosts.toml"));
+            assert!(!report.texts("docker", Kind::Changed).contains(&DAEMON_JSON));
+        });
+    }
+}
+
+#[test]
+fn docker_is_left_alone_if_its_settings_are_in_doubt() {
+    for (path, text, reason) in [
+        (DAEMON_JSON, "{", "not a valid JSON object"),
+        (DAEMON_JSON, "[]", "not a valid JSON object"),
+        (DAEMON_JSON, r#"{"proxies": {"https-proxy": "http://example.org"}}"#, "sets a proxy"),
+        (DOCKER_DROP_IN, "[Service]\nExecStart=/usr/local/bin/start-engine", "its flags are unknown"),
+    ] {
+        let machine = TestMachine::with(&[DOCKER, (path, text)]);
+        let before = machine.files();
+        assert_reported(&machine.set_up(&[]), "docker", Kind::Refused, reason);
+        assert_eq!(machine.files(), before);
+    }
+}
+
+#[test]
+fn daemon_with_the_machines_own_proxy_is_set_up() {
+    let machine = TestMachine::with(&[
+        DOCKER,
+        ("/etc/environment", "https_proxy=\"http://example.org:3128/\"\n"),
+        (DOCKER_DROP_IN, "[Service]\nEnvironment=HTTPS_PROXY=http://example.org:3128"),
+    ]);
+    machine.check_round_trip(&[], |report| assert_reported(report, "docker", Kind::Cached, "images"));
+}

@@ -1,0 +1,86 @@
+use super::*;
+
+const LIST: &str = "/etc/ostree/imirror/flatpak-one";
+const ONE: &str = "[core]\nrepo_version=1\n\n[remote \"one\"]\nurl=https://one.example.org/repo/\nxa.title=One";
+
+fn servers(machine: &TestMachine, list: &str) -> Vec<String> {
+    machine.read(list).lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+}
+
+#[test]
+fn only_public_https_remotes_without_connection_settings_get_a_list() {
+    let others = "
+[remote \"file\"]\nurl=file:///srv
+[remote \"off\"]\nurl=https://off.example.org/\nxa.disable=true
+[remote \"secret\"]\nurl=https://user:password@example.org/
+[remote \"pinned\"]\nurl=https://example.org/\ntls-ca-path=/etc/ca.pem
+[remote \"local\"]\nurl=https://example.org/\ncontenturl=http://mirror.example.org/
+[remote \"cdn\"]\nurl=https://example.org/\ncontenturl = https://cdn.example.org
+[remote \"one\"]\nbranches=a;";
+    let machine = TestMachine::with(&[(FLATPAK_CONFIG, &format!("{ONE}{others}"))]);
+    machine.check_round_trip(&[], |report| {
+        assert_eq!(report.texts("flatpak", Kind::Cached), ["cdn", "one"]);
+        assert_eq!(report.texts("flatpak", Kind::Skipped).len(), 4, "{report}");
+        assert!(!report.to_string().contains("password"));
+        let expected = ["http://127.0.0.1:3143/HTTPS///cdn.example.org", "https://cdn.example.org"];
+        assert_eq!(servers(&machine, "/etc/ostree/imirror/flatpak-cdn"), expected);
+        assert_eq!(
+            machine.read(FLATPAK_CONFIG).matches("\ncontenturl=mirrorlist=file:///etc/ostree/imirror/").count(),
+            2
+        );
+    });
+}
+
+#[test]
+fn list_follows_the_url_of_its_remote_or_steps_aside() {
+    let machine = TestMachine::with(&[(FLATPAK_CONFIG, ONE)]);
+    machine.set_up(&[]);
+    let config = machine.read(FLATPAK_CONFIG);
+    for (url, expected) in [
+        (
+            "https://new.example.org/",
+            &["http://127.0.0.1:3143/HTTPS///new.example.org/", "https://new.example.org/"][..],
+        ),
+        ("http://lan.example.org/", &["http://lan.example.org/"]),
+        ("https://example.org/?token=1", &["https://example.org/?token=1"]),
+    ] {
+        machine.write(FLATPAK_CONFIG, &config.replace("https://one.example.org/repo/", url));
+        machine.refresh();
+        assert_eq!(servers(&machine, LIST), expected);
+    }
+    machine.set_up(&[]);
+    assert!(!machine.read(FLATPAK_CONFIG).contains("contenturl") && !machine.has(LIST));
+}
+
+#[test]
+fn upstream_mirror_list_is_reused_by_a_setup_and_renewed_by_a_refresh() {
+    let (url, list) = ("https://example.org/list", "/etc/ostree/imirror/ostree-os");
+    let config = format!("[remote \"os\"]\nurl=https://example.org\ncontenturl=mirrorlist={url}\n");
+    let machine = TestMachine::with(&[("/etc/ostree/remotes.d/os.conf", &config)]);
+    machine.pages.borrow_mut().insert(url, "<html>\n");
+    assert_reported(&machine.set_up(&[]), "ostree", Kind::Skipped, "lists no https:// server");
+
+    machine.pages.borrow_mut().insert(url, "# comment\nhttps://a.example.org\n");
+    machine.set_up(&[]);
+    machine.pages.borrow_mut().insert(url, "https://b.example.org\n");
+    machine.set_up(&[]);
+    assert_eq!(servers(&machine, list)[1..], ["https://a.example.org", "https://example.org"]);
+    machine.refresh();
+    assert_eq!(servers(&machine, list)[1], "https://b.example.org");
+    machine.failing.borrow_mut().push(url);
+    machine.refresh();
+    assert_eq!(servers(&machine, list)[1], "https://b.example.org");
+    machine.undo(&[]);
+    assert_eq!(machine.read("/etc/ostree/remotes.d/os.conf"), config);
+}
+
+#[test]
+fn undo_keeps_a_contenturl_that_the_administrator_has_set_since() {
+    let machine = TestMachine::with(&[(FLATPAK_CONFIG, &format!("{ONE}\ncontenturl=https://a.example.org\n"))]);
+    machine.set_up(&[]);
+    let own = format!("mirrorlist=file://{LIST}");
+    machine.write(FLATPAK_CONFIG, &machine.read(FLATPAK_CONFIG).replace(&own, "https://b.example.org"));
+    machine.undo(&[]);
+    let config = machine.read(FLATPAK_CONFIG);
+    assert!(config.contains("\ncontenturl=https://b.example.org\n") && !config.contains("a.example.org"), "{config}");
+}

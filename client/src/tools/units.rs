@@ -1,0 +1,238 @@
+//! The systemd units and the other files that all tools share.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+use super::journal::Change;
+use super::machine::{Content, Machine, split_path};
+use super::plan::{OwnedFiles, marked_file};
+use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, TOOLS, environment};
+
+const UNIT_DIRECTORY: &str = "/etc/systemd/system";
+const PROXY_SOCKET: &str = "imirror-proxy.socket";
+const PROXY_SERVICE: &str = "imirror-proxy.service";
+const SETTINGS_SERVICE: &str = "imirror-settings.service";
+const REFRESH_SERVICE: &str = "imirror-refresh.service";
+const REFRESH_PATH: &str = "imirror-refresh.path";
+const REFRESH_TIMER: &str = "imirror-refresh.timer";
+
+/// The proxy that earlier releases installed, and its unit.
+pub(super) const PYTHON_PROXY: &str = "/usr/local/lib/imirror/nearest.py";
+const PYTHON_SERVICE: &str = "imirror-nearest.service";
+
+/// Holds the settings of tools that fail without the proxy.
+pub(super) const STORED_SETTINGS: &str = "/usr/local/lib/imirror/settings";
+
+/// A link to [`STORED_SETTINGS`] that exists only while systemd holds the proxy's port.
+pub(super) const ACTIVE_SETTINGS: &str = "/run/imirror-settings";
+
+const LOGIN_PROFILE: &str = "/etc/profile.d/imirror.sh";
+
+/// The first version of systemd that supports `FlushPending=`.
+const FLUSH_PENDING_VERSION: u32 = 247;
+
+/// Returns whether `path` is one of the [`shared_files`], or a part of the Python proxy.
+pub(super) fn is_shared_file(path: &str) -> bool {
+    Path::new(path).starts_with(UNIT_DIRECTORY) || path == LOGIN_PROFILE || path == PYTHON_PROXY
+}
+
+/// Returns the name of the unit that `path` defines.
+pub(super) fn unit_name(path: &str) -> Option<&str> {
+    let (directory, name) = split_path(path);
+    (directory == UNIT_DIRECTORY).then_some(name)
+}
+
+/// Returns the shared files that a tool with these files of its own needs.
+pub(super) fn shared_files(machine: &Machine, own_paths: &[&str], extra_addresses: &[&str]) -> OwnedFiles {
+    let can_flush = systemd_version(machine).is_some_and(|version| version >= FLUSH_PENDING_VERSION);
+    let mut units = vec![
+        (PROXY_SOCKET, proxy_socket(extra_addresses, can_flush), Some("sockets.target")),
+        (PROXY_SERVICE, proxy_service(can_flush), None),
+        (REFRESH_SERVICE, refresh_service(), Some("multi-user.target")),
+        (REFRESH_PATH, refresh_path(), Some("multi-user.target")),
+        (REFRESH_TIMER, refresh_timer(), Some("timers.target")),
+    ];
+    let mut files = OwnedFiles::new();
+    let settings: Vec<&&str> = own_paths.iter().filter(|path| split_path(path).0 == STORED_SETTINGS).collect();
+    if !settings.is_empty() {
+        units.push((SETTINGS_SERVICE, settings_service(), Some(PROXY_SOCKET)));
+    }
+    if settings.iter().any(|path| path.ends_with(".sh")) {
+        files.insert(LOGIN_PROFILE.to_owned(), marked_file(&login_profile()));
+    }
+    for (name, mut text, wanted_by) in units {
+        let path = format!("{UNIT_DIRECTORY}/{name}");
+        if let Some(target) = wanted_by {
+            text += &format!("\n[Install]\nWantedBy={target}\n");
+            // This is the link that `systemctl enable` would create.
+            files.insert(format!("{UNIT_DIRECTORY}/{target}.wants/{name}"), Content::Link(path.clone()));
+        }
+        files.insert(path, marked_file(&text));
+    }
+    files
+}
+
+/// If the proxy cannot start, `FlushPending` closes the waiting connections, so that tools fall back at once and
+/// systemd can keep the port. Older versions would restart the proxy in a loop, so they keep their rate limits.
+fn proxy_socket(extra_addresses: &[&str], can_flush: bool) -> String {
+    let addresses = [PROXY_ADDRESS].iter().chain(extra_addresses);
+    let listen: String = addresses.map(|address| format!("ListenStream={address}\n")).collect();
+    let flush = if can_flush { "FlushPending=yes\nTriggerLimitIntervalSec=0\n" } else { "" };
+    format!("[Unit]\nDescription=IntelligentMirror local proxy socket\n\n[Socket]\n{listen}{flush}")
+}
+
+fn proxy_service(can_flush: bool) -> String {
+    let start_limit = if can_flush { "StartLimitIntervalSec=0\n" } else { "" };
+    format!(
+        "\
+[Unit]
+Description=IntelligentMirror local proxy
+Requires={PROXY_SOCKET}
+After={PROXY_SOCKET}
+{start_limit}
+[Service]
+ExecStart={INSTALL_DIRECTORY}/imirror client proxy --cache-dir /var/cache/imirror-proxy
+# If the binary no longer runs, hide the settings of the tools that cannot fall back to upstream.
+ExecStopPost=-+/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null || rm -f {ACTIVE_SETTINGS}'
+CacheDirectory=imirror-proxy
+DynamicUser=yes
+MemoryMax=512M
+LimitNOFILE=16384
+CapabilityBoundingSet=
+LockPersonality=yes
+MemoryDenyWriteExecute=yes
+NoNewPrivileges=yes
+PrivateDevices=yes
+ProtectControlGroups=yes
+ProtectHome=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+RestrictAddressFamilies=AF_INET AF_INET6 AF_NETLINK AF_UNIX
+RestrictNamespaces=yes
+RestrictRealtime=yes
+SystemCallArchitectures=native
+SystemCallErrorNumber=EPERM
+SystemCallFilter=@system-service
+"
+    )
+}
+
+fn settings_service() -> String {
+    format!(
+        "\
+[Unit]
+Description=Settings that need the IntelligentMirror local proxy
+BindsTo={PROXY_SOCKET}
+After={PROXY_SOCKET}
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStartPre=/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null'
+ExecStart=/bin/ln -sfn {STORED_SETTINGS} {ACTIVE_SETTINGS}
+ExecStop=/bin/rm -f {ACTIVE_SETTINGS}
+"
+    )
+}
+
+fn refresh_service() -> String {
+    format!(
+        "\
+[Unit]
+Description=Update IntelligentMirror's files after a tool's settings have changed
+StartLimitIntervalSec=0
+
+[Service]
+ExecStart={INSTALL_DIRECTORY}/imirror client refresh
+NoNewPrivileges=yes
+PrivateDevices=yes
+ProtectHome=read-only
+"
+    )
+}
+
+fn refresh_path() -> String {
+    let mut paths: Vec<&str> = TOOLS.iter().flat_map(|tool| tool.watched_paths()).copied().collect();
+    paths.extend(environment::WATCHED_PATHS);
+    paths.sort_unstable();
+    paths.dedup();
+    let watches: String = paths.iter().map(|path| format!("PathChanged={path}\n")).collect();
+    format!("[Unit]\nDescription=Watch the settings of tools that use IntelligentMirror\n\n[Path]\n{watches}")
+}
+
+fn refresh_timer() -> String {
+    "[Unit]\nDescription=Daily update of IntelligentMirror's files\n\n[Timer]\nOnCalendar=daily\nRandomizedDelaySec=6h\n"
+        .to_owned()
+}
+
+/// The `if` keeps zsh from reporting a pattern that matches nothing.
+fn login_profile() -> String {
+    format!(
+        "\
+# These files are visible only while the local proxy is available.
+if ls {ACTIVE_SETTINGS}/ 2>/dev/null | grep -q '[.]sh$'; then
+  for imirror_file in {ACTIVE_SETTINGS}/*.sh; do . \"$imirror_file\"; done
+  unset imirror_file
+fi
+"
+    )
+}
+
+pub(super) fn is_systemd_installed(machine: &Machine) -> bool {
+    ["/run/systemd/system", "/usr/lib/systemd/systemd", "/lib/systemd/systemd"].iter().any(|path| machine.exists(path))
+}
+
+/// Reads the version from the name of systemd's library, which also works for an image.
+fn systemd_version(machine: &Machine) -> Option<u32> {
+    let libraries = ["/usr/lib*", "/usr/lib/*", "/lib"]
+        .iter()
+        .flat_map(|directory| machine.glob(&format!("{directory}/systemd/libsystemd-shared-*.so")));
+    libraries.filter_map(|path| split_path(&path).1.split(['-', '.', '~']).nth(2)?.parse().ok()).min()
+}
+
+/// Returns whether systemd can start services. In a chroot, `systemctl` ignores commands and reports success.
+pub(super) fn is_systemd_running(machine: &Machine) -> bool {
+    machine.is_running_system
+        && machine.exists("/run/systemd/system")
+        && systemctl(machine, "show", &["--property=Version"]).is_ok_and(|output| output.starts_with("Version="))
+}
+
+/// Stops the units whose files have changed, and starts the enabled ones.
+pub(super) fn apply_unit_changes(machine: &Machine, changes: &[Change]) -> Result<()> {
+    let changed: Vec<&str> = changes.iter().filter_map(|change| unit_name(&change.path)).collect();
+    if !changed.is_empty() {
+        // These commands fail for units that systemd has not loaded.
+        let _ = systemctl(machine, "stop", &changed);
+        let _ = systemctl(machine, "reset-failed", &changed);
+        systemctl(machine, "daemon-reload", &[])?;
+    }
+    if is_proxy_binary_replaced(machine) {
+        systemctl(machine, "stop", &[PROXY_SERVICE])?;
+    }
+    let mut enabled = vec![PYTHON_SERVICE, PROXY_SOCKET, SETTINGS_SERVICE, REFRESH_PATH, REFRESH_TIMER];
+    enabled.retain(|unit| !machine.glob(&format!("{UNIT_DIRECTORY}/*.wants/{unit}")).is_empty());
+    if !enabled.is_empty() {
+        systemctl(machine, "start", &enabled)
+            .with_context(|| format!("systemd cannot start the local proxy (is {PROXY_ADDRESS} in use?)"))?;
+    }
+    Ok(())
+}
+
+fn is_proxy_binary_replaced(machine: &Machine) -> bool {
+    let output = systemctl(machine, "show", &["--property=MainPID", PROXY_SERVICE]).unwrap_or_default();
+    let executable = output.trim().strip_prefix("MainPID=").map(|pid| machine.content(&format!("/proc/{pid}/exe")));
+    matches!(executable, Some(Ok(Some(Content::Link(target)))) if target.ends_with(" (deleted)"))
+}
+
+fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<String> {
+    machine.host.run(&[&["systemctl", command], arguments].concat())
+}
+
+/// Deletes what the units have created at run time.
+pub(super) fn remove_runtime_files(machine: &Machine) {
+    for path in [ACTIVE_SETTINGS, "/var/cache/imirror-proxy", "/var/cache/private/imirror-proxy"] {
+        // `remove_dir_all` removes a link without following it. The paths usually do not all exist.
+        let _ = machine.locate_entry(path).map(std::fs::remove_dir_all);
+    }
+}

@@ -1,0 +1,62 @@
+//! Tests a tool after its settings have changed: the tool validates them, and a request goes through the proxy.
+
+use anyhow::{Context, Result, ensure};
+
+use super::host::RunningProxy;
+use super::journal::Change;
+use super::machine::Machine;
+use super::plan::Plan;
+use super::report::{Kind, Report};
+use super::{PROXY_ADDRESS, Tool, units};
+
+pub(super) struct ProxyUnderTest<'a> {
+    machine: &'a Machine<'a>,
+    proxy: RunningProxy,
+}
+
+impl<'a> ProxyUnderTest<'a> {
+    /// Connects to the proxy that systemd starts on demand.
+    pub(super) fn installed(machine: &'a Machine<'a>) -> Result<Self> {
+        check_health(machine, PROXY_ADDRESS)
+            .context("the local proxy does not work (see `journalctl -u 'imirror-proxy.*'`)")?;
+        Ok(Self { machine, proxy: RunningProxy { address: PROXY_ADDRESS.to_owned(), _guard: None } })
+    }
+
+    /// Starts a proxy on a free port, for a machine on which systemd cannot start services. Fails if another program
+    /// has the proxy's real port, because the tools would trust that program.
+    pub(super) fn temporary(machine: &'a Machine<'a>, changes: &[Change]) -> Result<Self> {
+        let replaces_python_proxy = changes.iter().any(|change| change.path == units::PYTHON_PROXY);
+        // A chroot shares its network with the host, which may run a proxy of its own.
+        let is_port_usable = !machine.host.is_listening(PROXY_ADDRESS)
+            || replaces_python_proxy
+            || check_health(machine, PROXY_ADDRESS).is_ok();
+        ensure!(is_port_usable, "another program listens on {PROXY_ADDRESS}, which the local proxy needs");
+        let proxy = machine.host.start_temporary_proxy().context("cannot start the local proxy")?;
+        check_health(machine, &proxy.address).context("the local proxy does not work")?;
+        Ok(Self { machine, proxy })
+    }
+
+    /// Fails if the tool would not work. A node that is down is not a failure, because the proxy then uses upstream.
+    pub(super) fn verify(&self, tool: &dyn Tool, plan: &Plan, report: &mut Report) -> Result<()> {
+        tool.validate(self.machine).context("its configuration did not pass its own check")?;
+        let get = |path: &str| {
+            let url = format!("http://{}{path}", self.proxy.address);
+            self.machine.host.get(&url).with_context(|| format!("the local proxy does not respond to {path}"))
+        };
+        for probe in &plan.probes {
+            let response = get(&probe.path)?;
+            ensure!(response.status < 500, "the local proxy cannot fetch {}: {}", probe.path, response.reason());
+            match get(&format!("/-/check{}", probe.path))? {
+                response if response.status == 200 => report.add(tool.name(), Kind::Cached, &probe.name),
+                response => report.add(tool.name(), Kind::Skipped, format!("{}: {}", probe.name, response.reason())),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_health(machine: &Machine, address: &str) -> Result<()> {
+    let response = machine.host.get(&format!("http://{address}/-/health"))?;
+    ensure!(response.body.starts_with("imirror local proxy"), "another program listens on {address}");
+    Ok(())
+}

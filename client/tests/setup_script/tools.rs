@@ -1,0 +1,75 @@
+//! What the script does for container tools, pip and OSTree if it has no binary.
+
+use super::*;
+
+const CRI: &str = "[plugins.\"io.containerd.grpc.v1.cri\".registry]";
+
+fn machine_with_python_proxy() -> (Machine, BTreeMap<PathBuf, (u32, Vec<u8>)>) {
+    let machine = Machine::with(&[
+        ("etc/apt/sources.list", b""),
+        ("etc/apt/apt.conf.d/other", b""),
+        ("etc/docker/daemon.json", b"{\n  \"debug\": true\n}"),
+        ("etc/containerd/config.toml", b"version = 2\n"),
+        (
+            "etc/ostree/remotes.d/os.conf",
+            b"[remote \"os\"]\nurl=https://example.org\ncontenturl=https://cdn.example.org\n",
+        ),
+    ]);
+    let original = machine.all();
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/python_proxy_setup.sh");
+    assert!(Command::new("sh").arg(fixture).arg(machine.0.path()).status().unwrap().success());
+    (machine, original)
+}
+
+#[test]
+fn python_proxy_stays_and_undo_removes_it_without_python() {
+    for shell in SHELLS {
+        let (machine, original) = machine_with_python_proxy();
+        machine.write("etc/containers/policy.json", b"{}");
+        let earlier = machine.all();
+        let (code, output) = machine.run(shell, &format!("--node {}", node()));
+        assert!(code == 0 && output.contains("pip: the earlier setup was kept"), "{output}");
+        assert!(output.contains("Not cached: podman: the local proxy needs the imirror binary"), "{output}");
+        let now = machine.all();
+        assert!(earlier.iter().all(|(path, file)| path.ends_with("files") || now.get(path) == Some(file)));
+
+        fs::remove_dir_all(machine.path("etc/containers")).unwrap();
+        let (code, output) = machine.run(shell, "--undo");
+        assert!(code == 0 && !output.contains("ython"), "{output}");
+        assert_eq!(machine.all(), original, "{shell:?}");
+    }
+}
+
+#[test]
+fn undo_removes_the_keys_that_the_binary_has_added() {
+    let key = "  config_path = \"/etc/containerd/certs.d\" # added by imirror\n";
+    let mirror = "\"registry-mirrors\": [\"http://127.0.0.1:3143\"]";
+    for (config, original_config, json, original_json) in [
+        (
+            format!("version = 2\n{CRI} # added by imirror\n{key}"),
+            "version = 2\n".to_owned(),
+            format!("{{{mirror}}}"),
+            "{}",
+        ),
+        (
+            format!("{CRI}\n{key}#imirror#   config_path = ''\n"),
+            format!("{CRI}\n  config_path = ''\n"),
+            format!("{{\n  {mirror},\n  \"a\": 1\n}}\n"),
+            "{\n  \"a\": 1\n}\n",
+        ),
+        (
+            format!("{CRI} # added by imirror\n{key}a = 1\n"),
+            format!("{CRI} # added by imirror\na = 1\n"),
+            format!("{{\"a\": 1,\n  {mirror}\n}}"),
+            "{\"a\": 1,\n  \"registry-mirrors\": []\n}",
+        ),
+    ] {
+        let (machine, _) = machine_with_python_proxy();
+        machine.write("etc/containerd/config.toml", config.as_bytes());
+        machine.write("etc/docker/daemon.json", json.as_bytes());
+        let (code, output) = machine.sh("--undo");
+        assert_eq!(code, 0, "{output}");
+        assert_eq!(machine.read("etc/containerd/config.toml"), original_config);
+        assert_eq!(machine.read("etc/docker/daemon.json"), original_json);
+    }
+}

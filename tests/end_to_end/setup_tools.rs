@@ -1,0 +1,153 @@
+//! Tests the setup of the tools that use the local proxy, with its units under a real systemd and with real OSTree and
+//! pip. The rules for each tool's settings are tested in the client crate.
+
+use std::net::TcpListener;
+use std::process::Command;
+
+use imirror_tests::machine::Machine;
+use imirror_tests::netns::Lan;
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Origin, Page};
+use imirror_tests::tls::Authority;
+use imirror_tests::{content, sha256};
+use tempfile::TempDir;
+
+use crate::clients::run_command;
+use crate::indexes::build_wheel;
+
+const SETUP: &str = "/usr/local/sbin/imirror-setup";
+const PULL: &str = "rm -rf /tmp/repo; ostree init --repo=/tmp/repo --mode=bare-user
+    cat /etc/ostree/remotes.d/os.conf >>/tmp/repo/config; ostree pull --repo=/tmp/repo os:tree";
+const INSTALL: &str =
+    "rm -rf /tmp/got; pip3 install --no-cache-dir --disable-pip-version-check --retries 0 --target /tmp/got lab";
+const LIST_FILES: &str = "find /etc /usr/local/sbin /usr/local/lib/imirror* /var/cache/*imirror* /run/imirror-settings \
+    -printf '%p %l\\n' 2>/dev/null | sort; cat /etc/ostree/remotes.d/os.conf";
+
+/// A client, a node, and an HTTPS server that is both an OSTree remote and the public Python index.
+struct Site {
+    client: Machine,
+    node: Node,
+    origin: Origin,
+    wheel: String,
+    _dir: TempDir,
+    _lan: Lan,
+}
+
+impl Site {
+    fn new() -> Self {
+        let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), Authority::default());
+        let host = lan.uplink().address().to_string();
+        let listener = lan.uplink().within(|| TcpListener::bind((host.as_str(), 443)).unwrap());
+        let origin = Origin::start_tls_on(listener, authority.server(&host, (2000, 2100)));
+        std::fs::write(dir.path().join("file"), content(1, 50_000)).unwrap();
+        let commit = "mkdir tree served; mv file tree; ostree init --mode=archive-z2 --repo=served/one
+            ostree commit --repo=served/one --branch=tree tree; cp -r served/one served/two";
+        run_command(Command::new("sh").args(["-ec", commit]).current_dir(dir.path()));
+        origin.put_tree(&dir.path().join("served"));
+        let (bytes, place) = build_wheel("lab");
+        let wheel = format!("/packages/{place}/lab-1.0-py3-none-any.whl");
+        let link = format!("<a href=\"https://{host}{wheel}#sha256={}\">lab-1.0-py3-none-any.whl</a>", sha256(&bytes));
+        origin.put(&wheel, Page::new(bytes));
+        for page in ["/simple/lab/", "/simple/pip/"] {
+            origin.put(page, Page::new(link.clone().into()).with_header("Content-Type: text/html"));
+        }
+
+        let bundle = dir.path().join("ca.pem");
+        std::fs::write(&bundle, authority.pem()).unwrap();
+        let mut node = Node::on(lan.host(0), "node", "").with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
+        node.run();
+        let client = Machine::start(lan.host(1), "client");
+        std::fs::write(client.path("/etc/ssl/certs/ca-certificates.crt"), authority.pem()).unwrap();
+        client.shell(&format!(
+            "rm -rf /etc/pip.conf /root/.config /root/.pip /etc/profile.d/* /etc/docker /etc/containerd; : >/etc/environment
+             sed -i 's|^PyPI = .*|PyPI = PackageIndex(\"https://{host}/\", file_storage_domain=\"{host}\")|' \
+                 /usr/lib/python3/dist-packages/pip/_internal/models/index.py
+             mkdir -p /etc/ostree/remotes.d
+             printf '[remote \"os\"]\\nurl=https://{host}/one\\ngpg-verify=false\\n' >/etc/ostree/remotes.d/os.conf"
+        ));
+        Self { client, node, origin, wheel, _dir: dir, _lan: lan }
+    }
+
+    fn set_up(&self, options: &str) -> String {
+        self.client
+            .shell(&format!("curl -fsS http://{}/-/setup | sh -s -- {options} 2>&1 || true", self.node.address()))
+    }
+
+    /// Returns how many requests for the wheel have not come from the node.
+    fn direct_wheel_requests(&self) -> usize {
+        self.origin.requests(&self.wheel).iter().filter(|request| !request.headers.contains_key("via")).count()
+    }
+
+    fn running_units(&self) -> String {
+        self.client.shell("systemctl list-units --plain --no-legend 'imirror-*' | cut -d ' ' -f 1")
+    }
+}
+
+#[test]
+fn socket_unit_holds_the_port_and_tools_work_whatever_happens_to_the_proxy() {
+    let site = Site::new();
+    let client = &site.client;
+    let before = client.shell(LIST_FILES);
+    let output = site.set_up("--family podman --family pip --family ostree");
+    for expected in
+        ["from now on: images of docker.io", "from now on: packages of", "from now on: os", "imirror-proxy.socket"]
+    {
+        assert!(output.contains(expected), "{output}");
+    }
+    assert_eq!(client.shell("cd /etc/systemd/system; systemd-analyze verify ./imirror-* 2>&1"), "");
+    client.shell(&format!("{SETUP} --check --family podman --family pip --family ostree; {PULL}; {INSTALL}"));
+    assert_eq!(site.direct_wheel_requests(), 0);
+    assert!(client.shell(&format!("{SETUP} --status --family ostree")).contains("ostree: cached by"));
+
+    // A proxy that has crashed leaves no gap in which another user could take its port.
+    client.shell("systemctl kill --signal=KILL imirror-proxy.service");
+    client.wait_for("the proxy has gone", || !client.succeeds("systemctl is-active imirror-proxy.service"));
+    let bind = "python3 -c 'import socket; socket.create_server((\"127.0.0.1\", 3143))' 2>&1 || true";
+    assert!(client.shell(&format!("setpriv --reuid=nobody {bind}")).contains("Address already in use"));
+    client.shell("curl -fsS http://127.0.0.1:3143/-/health");
+
+    // The mirror list follows the remote's URL.
+    client.shell("sed -i 's|/one$|/two|' /etc/ostree/remotes.d/os.conf");
+    client.wait_for("the list follows", || !client.succeeds("grep /one /etc/ostree/imirror/ostree-os"));
+    client.shell(&format!("{PULL}; sed -i 's|^\\(url=.*\\)/two$|\\1/one|' /etc/ostree/remotes.d/os.conf"));
+
+    // With a damaged binary, OSTree falls back at once, and pip loses its setting.
+    let binary = "/usr/local/lib/imirror/imirror";
+    client.shell(&format!(
+        "systemctl stop imirror-proxy.service; mv {binary} {binary}.good; head -c 4096 {binary}.good >{binary}
+         chmod +x {binary}; {PULL}; {INSTALL}; systemctl is-active imirror-proxy.socket; mv {binary}.good {binary}"
+    ));
+    assert_eq!(site.direct_wheel_requests(), 1);
+
+    client.shell(&format!("{SETUP} --undo"));
+    assert_eq!((client.shell(LIST_FILES), site.running_units()), (before, String::new()));
+}
+
+#[test]
+fn python_proxy_is_replaced_only_by_a_proxy_that_works() {
+    let site = Site::new();
+    let client = &site.client;
+    let before = client.shell(LIST_FILES);
+    std::fs::write(client.shared().join("earlier.sh"), include_str!("../fixtures/python_proxy_setup.sh")).unwrap();
+    client.shell("sh earlier.sh /; systemctl daemon-reload; systemctl start imirror-nearest.service");
+    let earlier = client.shell(LIST_FILES);
+
+    let broken = "/run/systemd/system/imirror-proxy.service.d";
+    client
+        .shell(&format!("mkdir {broken}; printf '[Service]\\nExecStart=\\nExecStart=/bin/false\\n' >{broken}/a.conf"));
+    let output = site.set_up("--family ostree");
+    assert!(output.contains("the earlier settings were restored: the local proxy does not work"), "{output}");
+    let now = client.shell(LIST_FILES);
+    assert!(earlier.lines().all(|line| now.contains(line)), "{now}");
+    assert_eq!(site.running_units(), "imirror-nearest.service\n");
+
+    client.shell(&format!("rm -r {broken}"));
+    let output = site.set_up("--family ostree");
+    assert!(output.contains("from now on: os") && !site.running_units().contains("nearest"), "{output}");
+    client.shell(&format!("test ! -e /etc/pip.conf; {PULL}; {INSTALL}"));
+    assert_eq!(site.direct_wheel_requests(), 0, "pip stays set up");
+
+    // The script can undo all of it without the binary.
+    client.shell(&format!("rm /usr/local/lib/imirror/imirror; {SETUP} --undo"));
+    assert_eq!((client.shell(LIST_FILES), site.running_units()), (before, String::new()));
+}
