@@ -115,7 +115,7 @@ impl BenchNode {
     fn fast_path_hit(&self, size: u64) -> Option<ProxyResponse> {
         let (method, uri, headers) = request(size);
         let line = RequestLineRef::from_request(&method, &uri, &headers)?;
-        self.proxy.fast_path_hit(line, self.clock.now()).map(|found| found.response())
+        self.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), self.clock.now()).map(|found| found.response())
     }
 
     fn key(&self, size: u64) -> KeyHash {
@@ -145,7 +145,7 @@ fn plain_hit_at_once(bencher: Bencher<'_, '_>, size: u64) {
     bencher.bench(|| {
         let line = RequestLineRef::from_request(black_box(&method), &uri, &headers).unwrap();
         let now = node.clock.now();
-        let found = node.proxy.fast_path_hit(line, now).unwrap();
+        let found = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
         node.proxy.try_record_hit(&found, now);
         let reply = found.response();
         assert!(matches!(reply.content, ResponseContent::Stored(..)));
@@ -166,7 +166,7 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
         let headers = request.headers.iter().map(|header| (header.name, header.value));
         let line = RequestLineRef::from_parts(request.method.unwrap(), request.path.unwrap(), headers).unwrap();
         let now = node.clock.now();
-        let found = node.proxy.fast_path_hit(line, now).unwrap();
+        let found = node.proxy.fast_path_hit(line, [192, 0, 2, 1].into(), now).unwrap();
         assert!(found.hot.blob.ready_bytes_in(&(0..size), now).is_some());
         node.proxy.try_record_hit(&found, now);
         found

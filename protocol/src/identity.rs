@@ -28,6 +28,13 @@ impl PartialOrd for NodeId {
 }
 
 impl NodeId {
+    /// Parses the 32 hexadecimal digits that `Display` writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_hex = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+        let number = u128::from_str_radix(text, 16).ok().filter(|_| is_hex)?;
+        Some(Self(number.to_be_bytes()))
+    }
+
     /// Returns the ID for a public key, given as a DER-encoded `SubjectPublicKeyInfo`.
     pub fn of_public_key(key: &[u8]) -> Self {
         let hash = blake3::derive_key("imirror 2026 node id of a public key", key);

@@ -14,6 +14,7 @@ mod differential;
 mod discovery;
 mod disk;
 mod downloads;
+mod following;
 mod forwarding_loops;
 mod icp;
 mod indexes;

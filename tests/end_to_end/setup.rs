@@ -181,7 +181,7 @@ pub(super) const APT_SETTINGS: (&str, &str) = (
 
 /// Creates a repository signed by `TREE/key.gpg`. An unsigned repository would bypass the cache, because only HTTPS
 /// protects it.
-fn signed_deb_repository(tree: &Path) -> PathBuf {
+pub(super) fn signed_deb_repository(tree: &Path) -> PathBuf {
     let (package, key) = (deb_repository(tree), Key::new());
     let dir = tree.join("repo/dists/stable");
     let release = std::fs::read_to_string(dir.join("Release")).unwrap();

@@ -42,7 +42,7 @@ pub(super) fn choose(
     nonce: String,
     unix_time: u64,
 ) -> Choice {
-    let request = ListRequest { nonce, key: Some(state.key) };
+    let request = ListRequest { nonce, key: Some(state.key), last_node: state.last_node_id.clone() };
     let mut probes = Probes::new(Some(request.target()));
     let last_node = state.network(&transport.network().id()).last_node;
     for address in last_node.iter().chain(state.nodes.iter().take(NODES_ASKED_FIRST)) {
@@ -63,7 +63,7 @@ pub(super) fn choose(
             except: &query.except,
             is_final: false,
         };
-        let deadline = if situation.current_key().is_some() { TIMEOUT } else { timeout(&memory, unix_time) };
+        let deadline = deadline(&situation, unix_time);
         situation.is_final = now >= deadline;
         let until = match (situation.next_step(), fallback_ends) {
             (Step::Ask(addresses), _) => {
@@ -75,7 +75,7 @@ pub(super) fn choose(
                 FALLBACK_DELAY
             }
             (Step::Nothing, None) if !situation.is_final => {
-                fallback_ends = Some(fall_back(transport, &mut probes, state));
+                fallback_ends = Some(fall_back(transport, &mut probes, pin, state));
                 continue;
             }
             (Step::Nothing, Some(_)) if !situation.is_final && probes.is_pending() => deadline,
@@ -83,7 +83,9 @@ pub(super) fn choose(
             (step, _) => {
                 let chosen = if let Step::Use(candidate) = step { Some(candidate) } else { None };
                 let choice = conclude(transport, &situation, chosen, query);
+                let used = chosen.filter(|_| choice.node().is_some()).map(|chosen| chosen.node.id.clone());
                 *state = updated_state(&situation, chosen, unix_time);
+                state.last_node_id = used.or(state.last_node_id.take());
                 return choice;
             }
         };
@@ -91,13 +93,16 @@ pub(super) fn choose(
     }
 }
 
-/// Returns how long to wait for the first list on this network.
-fn timeout(memory: &NetworkMemory, unix_time: u64) -> Duration {
-    if !was_unreachable_recently(memory, unix_time) {
+/// Returns the time at which the search ends.
+fn deadline(situation: &Situation<'_>, unix_time: u64) -> Duration {
+    if situation.current_key().is_some() || !was_unreachable_recently(situation.memory, unix_time) {
         return TIMEOUT;
     }
-    // A request takes two round trips.
-    (SHORT_TIMEOUT + 2 * memory.shortest_round_trip().unwrap_or_default()).min(TIMEOUT)
+    // The timeout starts again after a handshake, so that a busy client or a far node can end the short timeouts.
+    let pending = situation.probes.all.iter().filter(|probe| probe.outcome.is_none());
+    let latest_handshake = pending.filter_map(|probe| probe.connected).map(|(since, it)| since + it.round_trip).max();
+    let expected_handshake = situation.memory.shortest_round_trip();
+    (latest_handshake.max(expected_handshake).unwrap_or_default() + SHORT_TIMEOUT).min(TIMEOUT)
 }
 
 fn was_unreachable_recently(memory: &NetworkMemory, unix_time: u64) -> bool {
@@ -105,12 +110,13 @@ fn was_unreachable_recently(memory: &NetworkMemory, unix_time: u64) -> bool {
 }
 
 /// Tries every other way to find a node. Returns the time until which mDNS responses can arrive.
-fn fall_back(transport: &mut impl Transport, probes: &mut Probes<Reply>, state: &State) -> Duration {
+fn fall_back(transport: &mut impl Transport, probes: &mut Probes<Reply>, pin: &Pin, state: &State) -> Duration {
     for address in state.nodes.iter().chain(&state.former_nodes) {
         probes.start(transport, *address);
     }
     // A site that has only ever been on this machine is not looked for on the network.
-    if !probes.all.is_empty() && probes.all.iter().all(|probe| probe.address.ip().is_loopback()) {
+    let is_local = |seed: &HostPort| seed.host == "localhost" || seed.address().is_some_and(|it| it.ip().is_loopback());
+    if pin.seeds.first().is_some_and(is_local) && probes.all.iter().all(|probe| probe.address.ip().is_loopback()) {
         return Duration::ZERO;
     }
     transport.multicast();
@@ -132,7 +138,9 @@ fn conclude(
     chosen: Option<Candidate<'_>>,
     query: &Query,
 ) -> Choice {
-    let server = query.server.as_deref().and_then(HostPort::of_url);
+    // A long round trip to a node in this machine's subnet means that the node is busy, not that it is far away.
+    let is_on_link = chosen.is_some_and(|chosen| situation.network.is_on_link(chosen.address.ip()));
+    let server = query.server.as_deref().and_then(HostPort::of_url).filter(|_| !is_on_link);
     let (route, reason) = match (chosen, server) {
         (None, _) => (Route::NoNode, "Downloads bypass the cache, because no node of the site responds.".to_owned()),
         (Some(Candidate { distance, .. }), Some(server)) if is_server_nearer(transport, &server, distance) => {
@@ -203,7 +211,8 @@ fn updated_state(situation: &Situation<'_>, chosen: Option<Candidate<'_>>, unix_
         }
     }
     // A far node has rarely responded by now, but its handshake already shows the distance.
-    let is_usable = |address: SocketAddr| situation.candidates().iter().any(|it| it.address == address);
+    let candidates = situation.candidates();
+    let is_usable = |address: SocketAddr| candidates.iter().any(|it| it.address == address);
     for probe in situation.probes.all.iter().filter(|probe| probe.outcome.is_none() || is_usable(probe.address)) {
         if let Some((_, connection)) = probe.connected.filter(|_| chosen.is_some()) {
             memory.record_round_trip(probe.address, connection.round_trip);
@@ -223,7 +232,7 @@ pub(super) fn pin(
     seeds: Vec<HostPort>,
     nonce: String,
 ) -> anyhow::Result<Pin> {
-    let request = ListRequest { nonce, key };
+    let request = ListRequest { nonce, key, last_node: None };
     let mut probes = Probes::new(Some(request.target()));
     for seed in &seeds {
         probes.start_named(transport, seed);

@@ -28,6 +28,8 @@ pub(super) struct State {
     pinned_key: SiteKey,
     /// The site's current key. It differs from the pinned key after the site's token has changed.
     pub(super) key: SiteKey,
+    /// The ID of the node that was chosen last, on any network.
+    pub(super) last_node_id: Option<String>,
     /// The nodes of the latest list, in the order in which they are asked.
     pub(super) nodes: Vec<SocketAddr>,
     /// Nodes that are no longer listed, most recent first. They may only have been down or cut off.
@@ -54,7 +56,7 @@ pub(super) struct NetworkMemory {
 impl State {
     pub(super) fn new(key: SiteKey) -> Self {
         let (nodes, former_nodes, listed_seeds, networks) = Default::default();
-        Self { pinned_key: key, key, nodes, former_nodes, listed_seeds, networks }
+        Self { pinned_key: key, key, last_node_id: None, nodes, former_nodes, listed_seeds, networks }
     }
 
     pub(super) fn network(&self, id: &str) -> NetworkMemory {

@@ -35,6 +35,7 @@ fn neighbours(count: u8) -> Vec<Client> {
 fn healthy_lan_costs_one_request_and_leaves_the_state_unchanged() {
     let (world, mut client) = (lan(20), Client::at("10.0.1.100"));
     let first = client.run(&world);
+    client.run(&world);
     let state = client.state.clone();
     let second = client.run(&world);
     assert_eq!((&second.choice.route, &client.state), (&first.choice.route, &state));
@@ -198,6 +199,15 @@ fn laptop_goes_direct_only_if_the_server_is_much_nearer() {
         assert!(run.elapsed <= millis(3 * to_node + 1), "{run:?}");
         assert_eq!(run.contacted.len(), if to_node > 5 { 2 } else { 1 });
     }
+}
+
+#[test]
+fn congested_node_in_the_own_subnet_is_not_mistaken_for_a_far_one() {
+    let server = Server { key: 9, ..Server::node("198.51.100.1") };
+    let (world, mut client) =
+        (World::new(vec![Server::node("10.0.1.1").far("main", 50), server]), Client::at("10.0.1.100"));
+    client.query.server = Some("http://198.51.100.1:3142".into());
+    assert_eq!(client.run(&world).choice.route, node("10.0.1.1"));
 }
 
 #[test]

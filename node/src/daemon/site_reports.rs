@@ -15,6 +15,7 @@ use super::{Components, peers};
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
 use crate::server::pages::Operations;
+use crate::snapshots::CHECKSUM_QUERY;
 use crate::telemetry::history::{Series, TimeSpan, TotalsByNode, TrafficTotals};
 use crate::telemetry::status::Report;
 
@@ -153,6 +154,9 @@ impl Components {
     pub(super) async fn respond_to_query(&self, query: &str) -> Option<String> {
         if let Some(name) = query.strip_prefix(WHY_QUERY) {
             return serde_json::to_string(&self.file_histories(name).await.ok()?).ok();
+        }
+        if let Some(query) = query.strip_prefix(CHECKSUM_QUERY) {
+            return self.proxy.snapshots.report_checksum(query).await;
         }
         if let Some(span) = TimeSpan::from_name(query) {
             return serde_json::to_string(&self.own_series(span)).ok();

@@ -110,7 +110,7 @@ impl ExpectedContent {
         self.class == Class::MutableMetadata || self.selector == VersionSelector::Current
     }
 
-    fn checksum(&self) -> Option<&ExpectedChecksum> {
+    pub fn checksum(&self) -> Option<&ExpectedChecksum> {
         match &self.selector {
             VersionSelector::Exact(checksum) => Some(checksum),
             VersionSelector::Current | VersionSelector::Immutable => None,

@@ -4,6 +4,7 @@
 //! on every request. The fast path skips only work whose result cannot change while the cache holds the same entry.
 
 use std::hash::{self, Hash};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -178,11 +179,12 @@ pub struct FastPathHit {
 }
 
 impl Proxy {
-    /// Looks a request up in the fast path. Returns `None` if there is no entry or the entry is no longer fresh.
-    pub fn fast_path_hit(&self, line: RequestLineRef<'_>, now: Timestamp) -> Option<FastPathHit> {
+    /// Looks a request up in the fast path. Returns `None` if there is no entry or the entry is no longer fresh, or if
+    /// `client` may have other metadata than this node.
+    pub fn fast_path_hit(&self, line: RequestLineRef<'_>, client: IpAddr, now: Timestamp) -> Option<FastPathHit> {
         let entry = self.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.epoch != self.services().options.generations.epoch() {
+        if entry.epoch != self.services().options.generations.epoch() || self.snapshots.has_just_arrived(client, now) {
             return None;
         }
         let unconfirmed_for = now.since(hot.entry.confirmed_at());

@@ -47,7 +47,7 @@ use crate::repository::signature::Signature;
 use crate::rules::packages::RequestDirectives;
 use crate::rules::quirks::is_in_parent_dir;
 use crate::rules::{CacheDecision, carries_credentials, hops};
-use crate::snapshots::{ChecksumDecision, ServedMetadata, Snapshots};
+use crate::snapshots::{ChecksumDecision, Inherited, ServedMetadata, Snapshots};
 use crate::store::{Blob, Entry};
 use crate::telemetry::Outcome;
 use crate::upstream::{RequestBody, client_identity_headers};
@@ -165,11 +165,19 @@ impl Proxy {
     /// newest metadata.
     async fn serve(&self, request: &ClientRequest, classification: &Classification) -> Result<ProxyResponse, Fault> {
         let (snapshots, url) = (&self.snapshots, &request.key);
-        if !RequestDirectives::from_headers(&request.headers).only_if_cached {
-            snapshots.refresh_top_level_for_client(url, classification, request.client).await;
+        let inherited = snapshots.inherited_checksum(url, classification, request.client).await;
+        let is_inherited = matches!(inherited, Inherited::Checksum(..));
+        if !is_inherited && !RequestDirectives::from_headers(&request.headers).only_if_cached {
+            snapshots.refresh_top_level_for_client(url, classification, request.client, &inherited).await;
         }
         let epoch = self.services().options.generations.epoch();
-        let expected = snapshots.expected_content(url, classification, request.client).await;
+        let expected = match &inherited {
+            Inherited::Checksum(checksum, _) => classification.expected_content().with_checksum(checksum),
+            _ => snapshots.expected_content(url, classification, request.client).await,
+        };
+        // Another node's checksum applies only to this client, so the response must not enter the fast path.
+        let without_fast_path = is_inherited.then(|| ClientRequest { line: None, ..request.clone() });
+        let request = without_fast_path.as_ref().unwrap_or(request);
         let mut refused = None;
         if !snapshots.is_contradicted(url, &expected).await {
             let reply = self.serve_expected(request, expected.clone(), epoch).await;

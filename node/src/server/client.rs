@@ -250,7 +250,7 @@ impl Client {
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers())
             .filter(|_| self.permitted)?;
         let now = self.service.clock.now();
-        let found = self.service.proxy.fast_path_hit(line, now)?;
+        let found = self.service.proxy.fast_path_hit(line, self.address, now)?;
         self.service.proxy.try_record_hit(&found, now);
         let mut meter = ResponseMeter::start(self, now, request.method(), |name| request.headers().get(name).cloned());
         meter.record_fast_path(&found);

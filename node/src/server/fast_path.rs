@@ -166,7 +166,9 @@ impl<'a> FastPath<'a> {
     fn respond(&mut self, cx: &mut Context<'_>, plain: &PlainRequest<'_, '_>) -> RequestOutcome {
         let service = &self.client.service;
         let now = service.clock.now();
-        let Some(found) = service.proxy.fast_path_hit(plain.line, now) else { return RequestOutcome::NeedsHyper };
+        let Some(found) = service.proxy.fast_path_hit(plain.line, self.client.address, now) else {
+            return RequestOutcome::NeedsHyper;
+        };
         let (blob, len) = (&found.hot.blob, found.hot.entry.size);
         let Some(ready) = Some(0..len).filter(|_| len <= OBJECT_MAX).and_then(|all| blob.ready_bytes_in(&all, now))
         else {

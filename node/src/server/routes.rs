@@ -133,6 +133,9 @@ impl ClientService {
             if let Some(setup) = list.client_setup(headers) {
                 self.telemetry.record_client_setup(self.clock.now(), client.address, setup);
             }
+            if let Some(node) = list.last_node() {
+                self.proxy.snapshots.record_previous_node(client.address, node);
+            }
             (lists::respond(list, method, &requester, &*self.operations, &self.repos).await?, None)
         } else if let Some(asset) = assets::respond(path, headers).filter(|_| reads) {
             (asset, None)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::{ClientConnection, Snapshots};
+use super::{ClientConnection, Inherited, Snapshots};
 use crate::content::{Digest, Url};
 use crate::family::{
     Class, Classification, ExpectedContent, VersionSelector, checksum_file_url, classify, has_version,
@@ -156,7 +156,7 @@ impl Snapshots {
         if current.digest() != promised.digest()
             && let Some((client, top_level)) = client.zip(generations.top_level_of(url))
         {
-            self.state.client_generations.record(client, &top_level, None);
+            self.state.client_generations.record(client, &top_level, None, self.services().clock.now());
         }
         ChecksumDecision::Enforced(current)
     }
@@ -178,12 +178,13 @@ impl Snapshots {
 
     /// Refreshes the metadata that lists the requested file. A client that requests a package without having fetched
     /// top-level metadata on that connection may have newer indexes from elsewhere. Such revalidations are rate-limited
-    /// per connection.
+    /// per connection. If the client's previous node is unavailable, even fresh metadata is revalidated.
     pub(crate) async fn refresh_top_level_for_client(
         &self,
         url: &Url,
         classified: &Classification,
         client: Option<ClientConnection>,
+        inherited: &Inherited,
     ) {
         if classified.is_installer {
             return self.update_digest(url, classified).await;
@@ -198,8 +199,9 @@ impl Snapshots {
         let Some(_others_wait) = self.state.refreshes.begin(client, &top_level, now).await else { return };
         let is_silent = self.state.refreshes.is_unresponsive(&top_level, now);
         let snapshots = self.clone();
+        let directives = RequestDirectives { revalidate: *inherited == Inherited::Unavailable, ..Default::default() };
         let following = tasks::spawn("follow", async move {
-            let mut revalidation = pin!(snapshots.revalidate(&top_level, RequestDirectives::default()));
+            let mut revalidation = pin!(snapshots.revalidate(&top_level, directives));
             let answered = timeout(FOLLOW_TIMEOUT, &mut revalidation).await;
             snapshots.state.refreshes.end(&top_level, answered == Ok(true), snapshots.services().clock.now());
             if answered.is_err() {
@@ -252,8 +254,10 @@ impl Snapshots {
     /// there.
     pub(crate) fn record_served(&self, client: Option<ClientConnection>, url: &Url, top_level: ServedMetadata<'_>) {
         let Some(client) = client.filter(|_| root::locate_top_level(url).is_some()) else { return };
-        self.services().options.generations.record_request(url, self.services().clock.now());
-        let note = |object| self.state.client_generations.record(client, url, object);
+        let now = self.services().clock.now();
+        self.services().options.generations.record_request(url, now);
+        self.state.previous_nodes.record_update(client.address());
+        let note = |object| self.state.client_generations.record(client, url, object, now);
         match top_level {
             ServedMetadata::Stored(entry) => {
                 note(Some(entry.object.0));
@@ -274,7 +278,7 @@ impl Snapshots {
                 let (snapshots, download, top_level) = (self.clone(), download.clone(), url.clone());
                 tasks::spawn("handed", async move {
                     if let Some(entry) = download.wait_until_stored().await {
-                        snapshots.state.client_generations.record(client, &top_level, Some(entry.object.0));
+                        snapshots.state.client_generations.record(client, &top_level, Some(entry.object.0), now);
                     } else if download.was_refused_by_store() {
                         snapshots.services().options.generations.remove_top_level(&top_level);
                     }

@@ -35,6 +35,15 @@ impl ClientConnection {
         Self { address, connection: Some(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed)) }
     }
 
+    /// Creates the identity of a client on whose behalf another node asks. No metadata is ever served under it.
+    pub(super) fn at_another_node(address: IpAddr) -> Self {
+        Self { address, connection: Some(u64::MAX) }
+    }
+
+    pub(super) fn address(self) -> IpAddr {
+        self.address
+    }
+
     /// Returns the identity for a request with these headers. The connection is ignored if the request came through
     /// another proxy, because a proxy shares its connections among clients.
     pub fn with_user_agent(self, headers: &HeaderMap) -> Self {
@@ -48,7 +57,7 @@ impl ClientConnection {
 
 /// The version of top-level metadata that each client last received. It is recorded by address and also by connection,
 /// because package managers request related files on one connection.
-pub(super) struct ClientGenerations(Cache<(ClientConnection, KeyHash), ContentId>);
+pub(super) struct ClientGenerations(Cache<(ClientConnection, KeyHash), (ContentId, Timestamp)>);
 
 impl ClientGenerations {
     pub(super) fn new() -> Self {
@@ -57,10 +66,10 @@ impl ClientGenerations {
 
     /// Records that `client` received this version of the top-level metadata. `None` means that the version is not
     /// known yet.
-    pub(super) fn record(&self, client: ClientConnection, top_level: &Url, object: Option<ContentId>) {
+    pub(super) fn record(&self, client: ClientConnection, top_level: &Url, object: Option<ContentId>, now: Timestamp) {
         for client in [client, client.without_connection()] {
             match object {
-                Some(object) => self.0.insert((client, top_level.key_hash()), object),
+                Some(object) => self.0.insert((client, top_level.key_hash()), (object, now)),
                 None => drop(self.0.remove(&(client, top_level.key_hash()))),
             }
         }
@@ -68,13 +77,17 @@ impl ClientGenerations {
 
     /// Returns the version of `top_level` that the client received on this connection.
     pub(super) fn for_connection(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
-        self.0.get(&(client, top_level.key_hash()))
+        self.0.get(&(client, top_level.key_hash())).map(|(object, _)| object)
+    }
+
+    /// Returns when `top_level` was last served to this address.
+    pub(super) fn served_at(&self, address: IpAddr, top_level: &Url) -> Option<Timestamp> {
+        self.0.get(&(ClientConnection { address, connection: None }, top_level.key_hash())).map(|(_, at)| at)
     }
 
     /// Returns the version of `top_level` that the client last received on this connection, or else at its address.
     pub(super) fn get(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
-        let of = |client| self.0.get(&(client, top_level.key_hash()));
-        of(client).or_else(|| of(client.without_connection()))
+        self.for_connection(client, top_level).or_else(|| self.for_connection(client.without_connection(), top_level))
     }
 }
 
@@ -176,11 +189,11 @@ mod tests {
         let (handed, top_level) =
             (ClientGenerations::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let clients = [(); 3].map(|()| ClientConnection::connected(IpAddr::from([192, 0, 2, 1])));
-        handed.record(clients[0], &top_level, Some([1; 32]));
-        handed.record(clients[1], &top_level, Some([2; 32]));
+        handed.record(clients[0], &top_level, Some([1; 32]), Timestamp(0));
+        handed.record(clients[1], &top_level, Some([2; 32]), Timestamp(0));
         let get = || clients.map(|client| handed.get(client, &top_level).map(|object| object[0]));
         assert_eq!(get(), [Some(1), Some(2), Some(2)]);
-        handed.record(clients[1], &top_level, None);
+        handed.record(clients[1], &top_level, None, Timestamp(0));
         assert_eq!(get(), [Some(1), None, None]);
         assert_eq!(handed.get(ClientConnection::connected(IpAddr::from([192, 0, 2, 2])), &top_level), None);
         assert_eq!(handed.for_connection(clients[2], &top_level), None);
@@ -194,8 +207,8 @@ mod tests {
         let headers = HeaderMap::from_iter([(VIA, "1.1 squid (squid/6.6)".parse().unwrap())]);
         let connections =
             [(); 2].map(|()| ClientConnection::connected(IpAddr::from([192, 0, 2, 1])).with_user_agent(&headers));
-        handed.record(connections[0], &top_level, Some([1; 32]));
-        handed.record(connections[1], &top_level, Some([2; 32]));
+        handed.record(connections[0], &top_level, Some([1; 32]), Timestamp(0));
+        handed.record(connections[1], &top_level, Some([2; 32]), Timestamp(0));
         assert_eq!(handed.get(connections[0], &top_level), Some([2; 32]));
     }
 }

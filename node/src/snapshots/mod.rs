@@ -7,6 +7,7 @@
 
 mod checksums;
 mod client_roots;
+mod previous_node;
 mod signatures;
 mod switch;
 
@@ -28,10 +29,13 @@ use crate::repository::{ListedFile, metalink, root};
 use crate::rules::CacheDecision;
 use crate::rules::packages::RequestDirectives;
 use client_roots::{ClientGenerations, TopLevelRefreshes};
+use previous_node::PreviousNodes;
 use signatures::read_content;
 
 pub(crate) use checksums::{ChecksumDecision, ServedMetadata};
 pub use client_roots::ClientConnection;
+pub use previous_node::CHECKSUM_QUERY;
+pub(crate) use previous_node::Inherited;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
 const TRUSTED_MAX: usize = 4096;
@@ -51,6 +55,7 @@ pub struct Snapshots {
 
 struct SnapshotsInner {
     client_generations: ClientGenerations,
+    previous_nodes: PreviousNodes,
     refreshes: TopLevelRefreshes,
     /// Content IDs of the top-level metadata whose signatures have been verified since the node started.
     trusted: Cache<[u8; 32], ()>,
@@ -67,6 +72,7 @@ impl Snapshots {
     pub fn new(fetcher: Fetcher) -> Self {
         let state = Arc::new(SnapshotsInner {
             client_generations: ClientGenerations::new(),
+            previous_nodes: PreviousNodes::new(),
             refreshes: TopLevelRefreshes::new(),
             trusted: Cache::new(TRUSTED_MAX),
             verification_slots: Semaphore::new(VERIFICATIONS_MAX),

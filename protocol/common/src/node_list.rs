@@ -1,4 +1,4 @@
-//! The signed list of a site's nodes, which a node serves at `/-/nodes?nonce=NONCE&key=KEY`.
+//! The signed list of a site's nodes, which a node serves at `/-/nodes?nonce=NONCE&key=KEY&last=NODE`.
 //!
 //! The first line of the body is a [`NodeList`] in JSON. Each further line is a signature of that line: one by the
 //! site's current key, and one by the former key that the client has requested, if the node has that key. The client's
@@ -19,7 +19,7 @@ pub const MAX_NODES: usize = 256;
 /// The maximum size of a signed list, in bytes.
 pub const MAX_BYTES: usize = 128 * 1024;
 
-const MAX_NONCE_BYTES: usize = 64;
+const MAX_PARAMETER_BYTES: usize = 64;
 const MAX_SIGNATURES: usize = 2;
 /// Precedes the signed bytes, so that a signature is not valid for any other purpose.
 const SIGNATURE_CONTEXT: &str = "imirror node list 1\n";
@@ -31,6 +31,9 @@ pub struct ListRequest {
     pub nonce: String,
     /// The key that the client trusts, unless the client is being set up.
     pub key: Option<SiteKey>,
+    /// The ID of the node that the client used last. A node to which the client changes asks that node which metadata
+    /// the client has.
+    pub last_node: Option<String>,
 }
 
 /// One node's view of the nodes that clients may use.
@@ -88,7 +91,8 @@ impl ListRequest {
     /// Returns the path and query string of the request.
     pub fn target(&self) -> String {
         let key = self.key.map(|key| format!("&key={key}")).unwrap_or_default();
-        format!("{PATH}?nonce={}{key}", self.nonce)
+        let last = self.last_node.iter().filter(|id| is_plain(id)).map(|id| format!("&last={id}")).collect::<String>();
+        format!("{PATH}?nonce={}{key}{last}", self.nonce)
     }
 
     /// Parses a query string, ignoring unknown parameters. Returns `None` if the nonce or the key is not valid.
@@ -96,8 +100,7 @@ impl ListRequest {
         let parameter = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
         let nonce = parameter("nonce").unwrap_or_default();
         let key = parameter("key").map(str::parse).transpose().ok()?;
-        let is_plain = nonce.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-        (is_plain && nonce.len() <= MAX_NONCE_BYTES).then(|| Self { nonce: nonce.to_owned(), key })
+        is_plain(nonce).then(|| Self { nonce: nonce.to_owned(), key, last_node: parameter("last").map(str::to_owned) })
     }
 
     /// Parses and verifies the body of a response to this request.
@@ -144,6 +147,11 @@ impl NodeList {
     }
 }
 
+fn is_plain(parameter: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    parameter.len() <= MAX_PARAMETER_BYTES && parameter.bytes().all(is_allowed)
+}
+
 fn signed_message(json: &str) -> Vec<u8> {
     [SIGNATURE_CONTEXT, json].concat().into_bytes()
 }
@@ -157,7 +165,7 @@ mod tests {
     }
 
     fn request(seed: u8) -> ListRequest {
-        ListRequest { nonce: "n-1".into(), key: Some(key(seed).public_key()) }
+        ListRequest { nonce: "n-1".into(), key: Some(key(seed).public_key()), last_node: Some("a".into()) }
     }
 
     fn list(seed: u8, nodes: usize) -> NodeList {
@@ -210,8 +218,11 @@ mod tests {
     fn request_round_trips_and_invalid_parameters_are_rejected() {
         let target = request(1).target();
         assert_eq!(ListRequest::parse(target.split_once('?').unwrap().1), Some(request(1)));
-        assert_eq!(ListRequest::parse("other=1"), Some(ListRequest { nonce: String::new(), key: None }));
-        for query in ["nonce=a%0a", "nonce=a&key=b", &format!("nonce={}", "a".repeat(MAX_NONCE_BYTES + 1))] {
+        assert_eq!(
+            ListRequest::parse("other=1"),
+            Some(ListRequest { nonce: String::new(), key: None, last_node: None })
+        );
+        for query in ["nonce=a%0a", "nonce=a&key=b", &format!("nonce={}", "a".repeat(MAX_PARAMETER_BYTES + 1))] {
             assert_eq!(ListRequest::parse(query), None, "{query}");
         }
     }

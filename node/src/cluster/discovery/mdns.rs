@@ -271,7 +271,7 @@ fn service_info(own: &Announcement, kind: &str, port: u16) -> Result<ServiceInfo
 /// nodes of other sites.
 fn dial_candidates(own: &Announcement, service: &ResolvedService) -> Vec<Candidate> {
     let fact = |name| service.get_property_val_str(name);
-    let peer = fact("id").and_then(node_id);
+    let peer = fact("id").and_then(NodeId::parse);
     if fact("site") != Some(own.site.to_string().as_str())
         || peer.is_none()
         || peer == Some(own.node)
@@ -292,7 +292,7 @@ fn parse_neighbour(own: &Announcement, service: &ResolvedService) -> Option<Neig
     let is_site = site.len() == own.len() && site.bytes().all(|b| b.is_ascii_hexdigit());
     let name = fact("name").map(sanitise_name).filter(|name| !name.is_empty());
     let name = name.or_else(|| service_addresses(service).first().map(ToString::to_string))?;
-    (is_site && site != own && fact("id").and_then(node_id).is_some())
+    (is_site && site != own && fact("id").and_then(NodeId::parse).is_some())
         .then(|| Neighbour { site: site.to_owned(), name: name.chars().take(NAME_MAX).collect() })
 }
 
@@ -328,13 +328,6 @@ fn is_link_local(address: &SocketAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     }
-}
-
-/// Parses a node ID from its display form of 32 hexadecimal digits.
-fn node_id(text: &str) -> Option<NodeId> {
-    let is_hex = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
-    let number = u128::from_str_radix(text, 16).ok().filter(|_| is_hex)?;
-    Some(NodeId(number.to_be_bytes()))
 }
 
 #[cfg(test)]
@@ -412,9 +405,9 @@ mod tests {
 
     #[test]
     fn node_id_is_parsed_from_its_display_form() {
-        assert_eq!(node_id(&OTHER_NODE.to_string()), Some(OTHER_NODE));
+        assert_eq!(NodeId::parse(&OTHER_NODE.to_string()), Some(OTHER_NODE));
         for wrong in ["", "ab", "+bababababababababababababababab", &"ab".repeat(17), "zz"] {
-            assert_eq!(node_id(wrong), None, "{wrong}");
+            assert_eq!(NodeId::parse(wrong), None, "{wrong}");
         }
     }
 

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use http::header::USER_AGENT;
 use http::uri::Uri;
 use http::{HeaderMap, Method, Response, StatusCode};
-use imirror_common::node_list;
+use imirror_common::node_list::{self, ListRequest};
+use imirror_protocol::NodeId;
 
 use super::pages::{Operations, method_not_allowed, text_response};
 use crate::content::Url;
@@ -66,6 +67,12 @@ impl<'a> NodeListKind<'a> {
             "mirrors" => Some(Self::AptMirrors(path.strip_suffix(".txt")?.trim_matches('/'))),
             _ => None,
         }
+    }
+
+    /// Returns the node that the client used last, if the request names one.
+    pub(super) fn last_node(self) -> Option<NodeId> {
+        let Self::Signed(query) = self else { return None };
+        NodeId::parse(&ListRequest::parse(query)?.last_node?)
     }
 
     /// Returns what a request for this list reveals about the client's setup. A client with a fixed list probes its

@@ -1,0 +1,204 @@
+//! Keeps a client's packages consistent with its metadata when the client changes nodes.
+//!
+//! A client can update its metadata through one node and install through another, which may have another generation of
+//! the repository or none at all. Each request for the node list therefore names the node that the client used last.
+//! Until the client updates a repository here, this node asks that node for the checksum of each package, and so serves
+//! the same content as that node would.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use imirror_protocol::NodeId;
+use quick_cache::sync::Cache;
+use serde::{Deserialize, Serialize};
+
+use super::{ClientConnection, Snapshots};
+use crate::content::Url;
+use crate::family::{Class, Classification, classify};
+use crate::os::clock::Timestamp;
+use crate::repository::ExpectedChecksum;
+
+/// The prefix of a peer's query for a checksum. A [`ChecksumQuery`] in JSON follows.
+pub const CHECKSUM_QUERY: &str = "checksum ";
+
+/// The maximum number of remembered clients.
+const MAX_CLIENTS: usize = 16 * 1024;
+/// How long the previous node is asked. After that, any metadata that this node had is due for revalidation anyway.
+const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+/// The timeout for a query. It allows the other node to revalidate its metadata first.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a query is forwarded, for a client that has changed nodes more than once since its update.
+const MAX_FORWARDS: u8 = 2;
+
+/// The node that each client used before this one.
+pub(super) struct PreviousNodes(Cache<IpAddr, Arc<PreviousNode>>);
+
+struct PreviousNode {
+    node: NodeId,
+    /// When the client last named that node.
+    named_at: Timestamp,
+    /// Whether the client has received any top-level metadata from this node since then.
+    has_updated: AtomicBool,
+    /// Whether a query has failed. Further packages then do not wait for that node.
+    has_failed: AtomicBool,
+}
+
+#[derive(Serialize, Deserialize)]
+struct ChecksumQuery {
+    url: String,
+    client: IpAddr,
+    forwards: u8,
+}
+
+/// The response to a [`ChecksumQuery`].
+#[derive(Serialize, Deserialize)]
+struct ChecksumReport {
+    checksum: Option<ExpectedChecksum>,
+    /// How long ago the client received the metadata that lists the package, if it did. The nodes' clocks may differ.
+    updated_ago: Option<Duration>,
+}
+
+/// What the client's previous node knows about a package.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Inherited {
+    /// The client has not changed nodes, or this node knows its metadata at least as well.
+    Nothing,
+    /// The checksum that applies, and how long ago the client received the metadata with it.
+    Checksum(ExpectedChecksum, Option<Duration>),
+    /// That node does not respond, so the client may have newer metadata than this node.
+    Unavailable,
+}
+
+impl PreviousNodes {
+    pub(super) fn new() -> Self {
+        Self(Cache::new(MAX_CLIENTS))
+    }
+
+    pub(super) fn record_update(&self, client: IpAddr) {
+        if let Some(previous) = self.0.get(&client) {
+            previous.has_updated.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn get(&self, client: IpAddr, now: Timestamp) -> Option<Arc<PreviousNode>> {
+        self.0.get(&client).filter(|previous| now.since(previous.named_at) < MAX_AGE)
+    }
+}
+
+impl Snapshots {
+    /// Records that `client` used `node` in its last run.
+    pub(crate) fn record_previous_node(&self, client: IpAddr, node: NodeId) {
+        if node != self.services().site.own_node_id() {
+            let (named_at, has_updated, has_failed) = (self.services().clock.now(), false.into(), false.into());
+            self.state
+                .previous_nodes
+                .0
+                .insert(client, Arc::new(PreviousNode { node, named_at, has_updated, has_failed }));
+        }
+    }
+
+    /// Returns whether `client` has come from another node and has not updated any repository here since.
+    pub(crate) fn has_just_arrived(&self, client: IpAddr, now: Timestamp) -> bool {
+        let previous = self.state.previous_nodes.get(client, now);
+        previous.is_some_and(|previous| !previous.has_updated.load(Ordering::Relaxed))
+    }
+
+    /// Asks the client's previous node about the file at `url`, if that is necessary.
+    pub(crate) async fn inherited_checksum(
+        &self,
+        url: &Url,
+        classification: &Classification,
+        client: Option<ClientConnection>,
+    ) -> Inherited {
+        match client {
+            Some(client) if depends_on_metadata(classification) => {
+                self.ask_previous_node(url, client.address(), 0).await
+            }
+            _ => Inherited::Nothing,
+        }
+    }
+
+    async fn ask_previous_node(&self, url: &Url, client: IpAddr, forwards: u8) -> Inherited {
+        let now = self.services().clock.now();
+        let Some(previous) = self.state.previous_nodes.get(client, now) else { return Inherited::Nothing };
+        let updated_at = self.updated_at(url, client);
+        if updated_at >= Some(previous.named_at) || forwards > MAX_FORWARDS {
+            return Inherited::Nothing;
+        }
+        if previous.has_failed.load(Ordering::Relaxed) {
+            return Inherited::Unavailable;
+        }
+        let query =
+            serde_json::to_string(&ChecksumQuery { url: url.to_string(), client, forwards }).unwrap_or_default();
+        let site = &self.services().site;
+        let response = site.request_report(previous.node, &format!("{CHECKSUM_QUERY}{query}"), QUERY_TIMEOUT).await;
+        match response.and_then(|response| serde_json::from_slice(&response).ok()) {
+            Some(report) => {
+                let is_listed_here = self.services().options.generations.top_level_of(url).is_some();
+                inherit(report, is_listed_here, updated_at.map(|at| now.since(at)))
+            }
+            None => {
+                previous.has_failed.store(true, Ordering::Relaxed);
+                Inherited::Unavailable
+            }
+        }
+    }
+
+    /// Responds to a peer's query, which is the text after [`CHECKSUM_QUERY`]. Returns `None` if it is not valid.
+    pub async fn report_checksum(&self, query: &str) -> Option<String> {
+        let ChecksumQuery { url, client, forwards } = serde_json::from_str(query).ok()?;
+        let url = Url::parse(&url).ok()?;
+        let classification = Some(classify(&url)).filter(depends_on_metadata)?;
+        let report = match self.ask_previous_node(&url, client, forwards.saturating_add(1)).await {
+            Inherited::Checksum(checksum, updated_ago) => ChecksumReport { checksum: Some(checksum), updated_ago },
+            inherited => {
+                let connection = Some(ClientConnection::at_another_node(client));
+                self.refresh_top_level_for_client(&url, &classification, connection, &inherited).await;
+                let checksum = self.expected_content(&url, &classification, connection).await.checksum().cloned();
+                let updated_ago = self.updated_at(&url, client).map(|at| self.services().clock.now().since(at));
+                ChecksumReport { checksum, updated_ago }
+            }
+        };
+        serde_json::to_string(&report).ok()
+    }
+
+    /// Returns when the client last received the top-level metadata that lists `url` from this node.
+    fn updated_at(&self, url: &Url, client: IpAddr) -> Option<Timestamp> {
+        self.state.client_generations.served_at(client, &self.services().options.generations.top_level_of(url)?)
+    }
+}
+
+/// Returns whether the file is a package whose content only the client's metadata determines.
+fn depends_on_metadata(classification: &Classification) -> bool {
+    classification.class == Class::Package && classification.digest.is_none() && !classification.is_installer
+}
+
+/// Decides whose checksum applies: that of the node through which the client updated last. `updated_ago` is how long
+/// ago it did so through this node.
+fn inherit(report: ChecksumReport, is_listed_here: bool, updated_ago: Option<Duration>) -> Inherited {
+    let is_more_recent = report.updated_ago.is_some_and(|there| updated_ago.is_none_or(|here| there < here));
+    match report.checksum {
+        Some(checksum) if is_more_recent || !is_listed_here => Inherited::Checksum(checksum, report.updated_ago),
+        _ => Inherited::Nothing,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::content::{Algorithm, Digest};
+
+    #[test]
+    fn checksum_of_the_node_with_the_latest_update_applies() {
+        let checksum = Digest::new(Algorithm::Sha256, &[1; 32]).map(|digest| ExpectedChecksum { digest, size: None });
+        let is_inherited = |there: Option<u64>, is_listed_here, here: Option<u64>| {
+            let report = ChecksumReport { checksum: checksum.clone(), updated_ago: there.map(Duration::from_secs) };
+            inherit(report, is_listed_here, here.map(Duration::from_secs)) != Inherited::Nothing
+        };
+        assert!(is_inherited(Some(1), true, Some(2)) && is_inherited(Some(1), true, None));
+        assert!(!is_inherited(Some(2), true, Some(1)) && !is_inherited(None, true, None));
+        assert!(is_inherited(None, false, None));
+    }
+}
