@@ -91,13 +91,18 @@ sha256() { # FILE
 create_download() {
   directory=$root$HERE
   while [ -n "$directory" ] && [ ! -d "$directory" ]; do directory=${directory%/*}; done
-  # The lock protects the fixed name, under which the next run removes a file that a killed run has left.
+  # A dry run does not hold the lock, so it needs a name of its own.
   download=$directory/.imirror.download${dry_run:+.$$}
   if [ -n "$dry_run" ] && create_executable "$work/imirror" && [ -x "$work/imirror" ]; then download=$work/imirror; fi
   create_executable "$download" && return 0
   download='' no_binary="cannot write to ${directory:-/}"
   return 1
 }
+
+# Deletes the download of a run that was killed.
+remove_stale_downloads() {
+  remove "$root$HERE/.imirror.download" "$root${HERE%/*}/.imirror.download"
+} 2>/dev/null
 
 # Replaces PATH with an empty executable file.
 create_executable() { # PATH

@@ -1,8 +1,8 @@
 
 # === $HERE/files, the list of installed files. It has three kinds of lines:
-#   FAMILY PATH   a file of this family, or of all families if FAMILY is `-`
-#   - PATH/       a directory that the setup created
-#   !FAMILY PATH  a file that was removed again because its test failed; PATH is `-` for the whole family
+#   FAMILY PATH          a file of this family, or of all families if FAMILY is `-`
+#   - PATH/              a directory that the setup created
+#   !FAMILY PATH REASON  a file that was removed again because its test failed; `-` is the whole family
 #
 # In $work, `known` has the installed files, `files` those of this run, and `others` the lines that this run preserves.
 
@@ -13,8 +13,8 @@ read_file_list() {
   [ -f "$root$HERE/files" ] || return 0
   while read -r owner path; do
     case $owner:$path in
-      *:*/) say "${path%/}" >>"$work/directories" ;;
       '!'*) say "$owner $path" >>"$work/known_failed" ;;
+      *:*/) say "${path%/}" >>"$work/directories" ;;
       ?*:/?*)
         say "$owner $path" >>"$work/known"
         is_listed "$owner" "- $known_families" || known_families="$known_families $owner"
@@ -128,16 +128,23 @@ withdraw() { # FAMILY [PATH…]
   commit
 }
 
-# Withdraws PATH, or the whole current family if PATH is `-`, and remembers that its test failed.
+# Withdraws PATH, or the whole current family if PATH is `-`, and reports and remembers why its test failed.
 # Reads $family.
-give_up() { # PATH
-  say "!$family $1" >>"$work/failed"
+give_up() { # PATH "SUBJECT: REASON"
+  leave "$2"
+  say "!$family $1 $(say "${skipped#*: }" | sed q)" >>"$work/failed"
   if [ "$1" = - ]; then withdraw "$family"; else withdraw "$family" "$1"; fi
 }
 
 # Succeeds if --check or --status should skip PATH because the last setup gave it up. Another setup would most likely
-# give it up again, and so change nothing.
+# give it up again, and so change nothing. Repeats the reason.
 # Reads $family.
 failed_last_time() { # PATH
-  [ "$action" != setup ] && grep -qsxF -e "!$family $1" "$work/known_failed"
+  [ "$action" != setup ] && [ -e "$work/known_failed" ] || return
+  while read -r owner failed_path reason; do
+    [ "$owner $failed_path" = "!$family $1" ] || continue
+    leave "$reason (at the last setup; run $SELF to repeat the test)"
+    return 0
+  done <"$work/known_failed"
+  return 1
 }

@@ -175,10 +175,10 @@ fail_to_change() {
 }
 
 # Makes the changes permanent. No rollback is possible after this point.
-# Reads $accept_hooks. Clears $is_committed. Sets $is_changed.
+# Reads $accept_hooks. Clears $is_committed and $rollback_first. Sets $is_changed.
 accept() {
   ignore_signals
-  is_committed='' number=0 has_units=''
+  is_committed='' rollback_first='' number=0 has_units=''
   while next_change; do
     [ -e "$work/$number.saved" ] || continue
     ! differ "$old" "$path" || record_difference "$old" "$path"
@@ -201,6 +201,8 @@ on_accept() { # FUNCTION
 # Records the current change for the summary, which names each new unit.
 # Reads $path. Sets $is_changed.
 record_difference() { # BEFORE AFTER
+  # The list changes by itself only if a test fails differently, which does not change the setup.
+  [ "$path" != "$root$HERE/files" ] || return 0
   record_change "$path"
   ! exists "$1" && exists "$2" || return 0
   unit_name=${path#"$root$UNITS/"}
@@ -266,8 +268,6 @@ show_changes() {
   number=0
   while next_change; do
     differ "$path" "$content" || continue
-    # The list also records failed tests, which --check does not repeat.
-    [ "$action" != check ] || [ "$path" != "$root$HERE/files" ] || continue
     record_difference "$path" "$content"
     case $action:$path in check:* | *:"$root$SELF" | *:"$root$BINARY") continue ;; esac
     if [ -h "$content" ]; then

@@ -35,7 +35,7 @@ main() {
   newline='
 '
   work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
-  json='' download='' rollback_first='' rollback_last='' accept_hooks='' chosen='' left_out=''
+  dry_run='' json='' download='' rollback_first='' rollback_last='' accept_hooks='' chosen='' left_out=''
   use_package "$@"
   trap clean_up EXIT
   trap interrupted HUP INT PIPE TERM
@@ -44,6 +44,7 @@ main() {
   [ -n "$dry_run" ] || lock
   make_work_directory
   read_file_list
+  [ -n "$dry_run" ] || remove_stale_downloads
   if [ -n "$undo" ]; then
     remove_setup
   elif [ "$action" = status ]; then
@@ -82,11 +83,11 @@ ignore_signals() {
 }
 
 # Runs on every exit. Rolls back changes that were not accepted, prints the --json result, and removes temporary files.
-# Reads $is_committed, $is_locked, $json and $download.
+# Reads $is_committed, $rollback_first, $is_locked, $json and $download.
 clean_up() {
   exit_code=$?
   ignore_signals
-  [ -z "$is_committed" ] || roll_back
+  [ -n "$dry_run" ] || [ -z "$is_committed$rollback_first" ] || roll_back
   [ -z "$json" ] || print_json "$exit_code" >&8
   [ -z "$download" ] || remove "$download"
   [ -z "$work" ] || rm -rf "$work"
@@ -163,10 +164,7 @@ prepare() { # FAMILY
     [ -z "$families" ] || fail "$family is not installed: $root$place does not exist"
     return 0
   fi
-  if failed_last_time -; then
-    leave "$family: its test failed during the last setup. Run $SELF to repeat the test and see the reason"
-    return 0
-  fi
+  ! failed_last_time - || return 0
   changes_before=$changes taken='' is_kept=''
   cp "$work/files" "$work/before"
   earlier "$family"
@@ -195,8 +193,7 @@ test_family() { # FAMILY
   if [ -n "$root" ]; then
     tell "$family: will try $(names "$nodes") first (not tested under $root)"
   elif ! "${family}_check"; then
-    leave "$family: ${why:-the imirror hook does not work on this machine}"
-    give_up -
+    give_up - "$family: ${why:-the imirror hook does not work on this machine}"
     return 0
   elif [ -n "$ready" ]; then
     tell "$family: cached by $(names "$nodes") from now on: $ready"

@@ -27,6 +27,7 @@ tell() { # TEXT
 }
 
 # Reports, once, something that the script has skipped. Credentials are removed from URLs.
+# Sets $skipped to the message.
 leave() { # "SUBJECT: REASON" [HEADING]
   skipped=$(say "${2:-Not cached}: $1" | sed 's,://[^/@ ]*@,://,g')
   grep -qxF -e "$skipped" "$work/messages" || tell "$skipped"

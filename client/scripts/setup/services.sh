@@ -63,8 +63,8 @@ check_services() {
   [ -d /run/systemd/system ] || return 0
   while read -r owner service shown; do
     if [ "$owner" != "$family" ] || ! grep -qF " $UNITS/$service.service.d/" "$work/files" || can_bind "$shown"; then continue; fi
-    give_up "$UNITS/$service.service.d/imirror.conf"
-    leave "$service: systemd cannot bind-mount a copy of $shown on this machine, so the service bypasses the cache"
+    give_up "$UNITS/$service.service.d/imirror.conf" \
+      "$service: systemd cannot bind-mount a copy of $shown on this machine, so the service bypasses the cache"
   done <"$work/bound"
 }
 

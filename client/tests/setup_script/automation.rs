@@ -33,7 +33,7 @@ fn check_and_json_report_exactly_what_a_run_changes() {
         (outcome(&first), &first["follows_site"], &first["node"]),
         ((0, true), &json!(true), &json!(node.address))
     );
-    assert_eq!(first["files"].as_array().unwrap()[1..], checked["files"].as_array().unwrap()[..], "all but the list");
+    assert_eq!(first["files"], checked["files"]);
     assert_eq!((outcome(&run("")), outcome(&run("--check"))), ((0, false), (0, false)));
     assert_eq!(outcome(&run("--family apt")), (0, false));
     fs::remove_file(machine.path("etc/apt/apt.conf.d/imirror.conf")).unwrap();
@@ -52,11 +52,13 @@ fn check_and_json_report_exactly_what_a_run_changes() {
 fn family_whose_test_fails_is_no_change_in_later_runs() {
     let (node, machine) = (NodeWithBinary::working(), apt_machine());
     machine.write("etc/pacman.conf", b"[core]\n");
-    let fails = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up -; }\n{ main \"$@\"; }\n";
+    let fails = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up - 'pacman: broken'; }\n{ main \"$@\"; }\n";
     let script = node.script.replace("\n{ main \"$@\"; }\n", fails);
     let changed = |flags| result(machine.run_script(&script, &["sh"], flags))["changed"].clone();
     assert_eq!([changed("--json"), changed("--json"), changed("--json --check")], [true, false, false]);
     assert!(!machine.path("usr/local/bin").exists());
+    let (_, status) = machine.sh("--status");
+    assert!(status.contains("Not cached: pacman: broken (at the last setup"), "{status}");
 }
 
 #[test]

@@ -162,7 +162,7 @@ fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     let before = machine.all();
     let newer = format!("{FAKE_BINARY}# newer\n");
     let node = NodeWithBinary::start(newer.as_bytes(), newer.as_bytes());
-    let interrupts = "\ntest_family() { family=$1; give_up -; kill -INT $$; }\n{ main \"$@\"; }\n";
+    let interrupts = "\ntest_family() { family=$1; give_up - broken; kill -INT $$; }\n{ main \"$@\"; }\n";
     let (code, output) = machine.run_script(&node.script.replace("\n{ main \"$@\"; }\n", interrupts), &["sh"], "");
     assert!(code == 1 && output.contains("nothing was changed: the setup was interrupted"), "{output}");
     assert_eq!(machine.all(), before);

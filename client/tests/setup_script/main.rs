@@ -469,3 +469,15 @@ fn programs_on_clients_pass_their_linters() {
         assert!(ran.status.success(), "{linter}: {}", String::from_utf8_lossy(&output));
     }
 }
+
+/// All parts share one namespace, in which a second definition would silently replace the first.
+#[test]
+fn no_shell_function_is_defined_twice() {
+    let (before, rest) = script().split_once("\nprogram() {").unwrap();
+    let (_, after) = rest.rsplit_once("\nEND_OF_PROGRAM\n").unwrap();
+    let shared = PROGRAMS.iter().find(|(name, _)| *name == "client.sh").unwrap().1;
+    let lines = [before, shared, after].into_iter().flat_map(str::lines);
+    let mut names: Vec<&str> = lines.filter_map(|line| Some(line.split_once("() {")?.0)).collect();
+    names.sort_unstable();
+    assert_eq!(names.windows(2).find(|pair| pair[0] == pair[1]), None);
+}
