@@ -96,7 +96,7 @@ fn build(package: &str, kind: &str, version: &str, new_line: &str, out: &Path) {
     // Simulate a later release that ships a different configuration file.
     let later = tree.path().join("later");
     let script = format!(
-        "#!/bin/sh -e\n'{}' \"$@\"\nif [ \"$1\" = install ]; then printf '{new_line}' >>\"$3/etc/imirror/imirror.toml\"; fi\n",
+        "#!/bin/sh -e\n'{}' \"$@\"\nif [ \"$1 $4\" = 'install ' ]; then printf '{new_line}' >>\"$3/etc/imirror/imirror.toml\"; fi\n",
         program().display()
     );
     std::fs::write(&later, script).unwrap();
