@@ -3,7 +3,7 @@
 use std::process::Command;
 
 #[test]
-fn it_says_its_version() {
+fn version_flag_prints_the_package_version() {
     let output = Command::new(env!("CARGO_BIN_EXE_imirror")).arg("--version").output();
     let output = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
     assert_eq!(output.ok().as_deref(), Some(concat!("imirror ", env!("CARGO_PKG_VERSION"), "\n")));

@@ -309,7 +309,7 @@ mod tests {
         dialling.add_member_address(at(0), OWN, peer, address(1));
         assert!(dialling.addresses_of(peer).eq([address(1)]));
         assert!(dialling.due_addresses(at(0), |_| true).is_empty());
-        assert!(dialling.due_addresses(at(9000), |_| false).is_empty(), "nothing was said of it");
+        assert!(dialling.due_addresses(at(9000), |_| false).is_empty(), "no disconnection was reported");
         dialling.disconnected(at(9000), peer, &mut random);
         assert_eq!(dialling.due_addresses(at(9200), |_| false), [address(1)]);
         // The address is eventually dialled again even if the disconnection is never reported.
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!((first.len(), dialling.deadline()), (OPEN_MAX, Some(at(10_000))));
         let more: BTreeSet<SocketAddr> =
             [10_000, 20_000].into_iter().flat_map(|time| dialling.due_addresses(at(time), |_| false)).collect();
-        assert_eq!(more.len(), 24 + 8, "those that waited come before those that were tried");
+        assert_eq!(more.len(), 24 + 8, "untried addresses are dialled before retries");
     }
 
     #[test]
@@ -335,7 +335,7 @@ mod tests {
         let peers = [1, 2].map(|peer| NodeId([peer; 16]));
         dialling.add_member_address(at(0), OWN, peers[0], address(1));
         dialling.add_member_address(at(0), OWN, peers[1], address(1));
-        assert_eq!(dialling.addresses_of(peers[0]).count(), 0, "it has moved out");
+        assert_eq!(dialling.addresses_of(peers[0]).count(), 0, "the address now belongs to another peer");
         dialling.expire(at(0) + STALE_AFTER, |_| false);
         assert!(dialling.peer_addresses.is_empty() && dialling.deadline().is_none());
     }
@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(dialling.due_addresses(at(0), |_| false).len(), 1);
         assert_eq!(dialling.deadline(), Some(at(0) + ATTEMPT_DELAY));
         let second = dialling.due_addresses(at(250), |_| false);
-        assert_eq!(second.len(), 1, "the first may lead nowhere");
+        assert_eq!(second.len(), 1, "the second address is tried in case the first is dead");
         dialling.connected(at(260), peer, second[0]);
         assert_eq!(dialling.due_addresses(at(500), |_| true), []);
     }

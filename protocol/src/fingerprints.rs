@@ -89,7 +89,7 @@ impl Geometry {
 impl FingerprintTable {
     /// Creates an empty table. `geometry` must be valid.
     pub fn new(geometry: Geometry) -> Self {
-        debug_assert!(geometry.is_valid(), "geometries from outside are checked at the wire");
+        debug_assert!(geometry.is_valid(), "a geometry from a peer must be validated when it is decoded");
         Self { geometry, pages: vec![Page::default(); geometry.page_count()], len: 0 }
     }
 
@@ -273,7 +273,7 @@ mod tests {
             table.insert(random.next());
         }
         let wrong = (0..1_000_000).filter(|_| table.contains(random.next())).count();
-        assert!(wrong < 220, "{wrong} of a million when full");
+        assert!(wrong < 220, "{wrong} false positives in a million at full load");
     }
 
     #[test]

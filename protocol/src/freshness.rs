@@ -48,9 +48,9 @@ impl Revalidations {
     pub(crate) fn query(&mut self, context: &LeaseContext<'_>, key: Key, age: Duration, out: &mut Outbox) {
         match coordinator(key, context.coordinators.iter().copied()) {
             _ if self.pending.len() >= KNOWN_MAX => out.push(Output::Revalidate(key)),
-            Some(home) if home != context.own => {
-                self.pending.insert(key, (home, context.now + QUERY_TIMEOUT));
-                out.send(home, Message::FreshnessQuery(key, millis(age)));
+            Some(coordinator) if coordinator != context.own => {
+                self.pending.insert(key, (coordinator, context.now + QUERY_TIMEOUT));
+                out.send(coordinator, Message::FreshnessQuery(key, millis(age)));
             }
             _ => {
                 let response = self.decide(context.now, context.own, key, age);
@@ -95,7 +95,9 @@ impl Revalidations {
         out: &mut Outbox,
     ) {
         match coordinator(key, context.coordinators.iter().copied()) {
-            Some(home) if home != context.own => out.send(home, Message::Revalidated(key, version, millis(ago))),
+            Some(coordinator) if coordinator != context.own => {
+                out.send(coordinator, Message::Revalidated(key, version, millis(ago)))
+            }
             _ => self.handle_report(context, context.own, key, version, millis(ago), out),
         }
     }

@@ -111,7 +111,7 @@ mod tests {
             bytes: 0,
         };
         assert!(heads.record(now, head, 9));
-        assert_eq!(heads.deadline(), None, "it has told everybody itself");
+        assert_eq!(heads.deadline(), None, "the owner has already sent its head to all peers");
         assert!(!heads.record(now, head, 9));
         assert!(heads.record(now, Head { beat: 2, ..head }, 9));
         let mut rounds = 0;

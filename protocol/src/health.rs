@@ -325,7 +325,11 @@ mod tests {
     fn stalled_peer_is_avoided_until_it_recovers() {
         let mut shop = Simulation::new([millis(8), millis(8), millis(8), NEVER]);
         shop.run(Duration::ZERO, MINUTE, millis(10));
-        assert!(shop.hedged > 0 && shop.hedged < 30, "only those on their way when it stalled waited: {}", shop.hedged);
+        assert!(
+            shop.hedged > 0 && shop.hedged < 30,
+            "only requests in flight during the stall are hedged: {}",
+            shop.hedged
+        );
         shop.took[3] = millis(8);
         shop.shares = [0; 4];
         shop.run(MINUTE, MINUTE * 4, millis(10));

@@ -173,7 +173,11 @@ mod tests {
     #[test]
     fn invalid_page_requests_are_refused() {
         let inventory = filled_inventory(30_000);
-        assert_eq!(inventory.page(TableShape { page_bits: 0, buckets: 4096 }, 0), None, "too many for one message");
+        assert_eq!(
+            inventory.page(TableShape { page_bits: 0, buckets: 4096 }, 0),
+            None,
+            "the page would not fit in one message"
+        );
         assert_eq!(inventory.page(TableShape { page_bits: 4, buckets: 0 }, 0), None);
         assert_eq!(inventory.page(TableShape { page_bits: 4, buckets: 300 }, 16), None);
         assert!(inventory.page(TableShape { page_bits: 4, buckets: 300 }, 15).is_some());

@@ -78,6 +78,6 @@ mod tests {
                 }
             }
         }
-        assert!(files > 15, "the sources have moved");
+        assert!(files > 15, "too few source files were found");
     }
 }

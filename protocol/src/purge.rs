@@ -242,7 +242,7 @@ mod tests {
         own.report_applied(7, 1, &mut out);
         assert_eq!(out.messages(), [(node(2), Message::Purged(7, 1))]);
         own.handle_order(at(11_000), node(3), message(7, 0, keys()), &mut out);
-        assert_eq!(out.messages(), [(node(3), Message::Purged(7, 0))], "no news");
+        assert_eq!(out.messages(), [(node(3), Message::Purged(7, 0))], "a repeated purge removes nothing");
         own.send_remembered(at(12_000), node(4), &mut out);
         let again = Purge { response: false, ..message(7, 6000, keys()) };
         assert_eq!(out.messages(), [(node(4), Message::Purge(again))]);
@@ -266,7 +266,11 @@ mod tests {
         };
         assert_eq!(ask(KEY, "http://example.org/b", 10), Some(PurgeCause::Gone));
         assert_eq!(ask(KEY, "http://example.org/b", 9), None);
-        assert_eq!(ask(KEY, "http://example.org/a/c", 10), Some(PurgeCause::Purged), "a purge counts for more");
+        assert_eq!(
+            ask(KEY, "http://example.org/a/c", 10),
+            Some(PurgeCause::Purged),
+            "a purge takes precedence over a removal upstream"
+        );
         assert_eq!(ask(Key([2; 16]), "http://example.org/a/c", 10), Some(PurgeCause::Purged));
         assert_eq!(ask(Key([2; 16]), "http://example.org/a/c", 9), None);
         assert_eq!(ask(Key([2; 16]), "http://example.org/b", 100), None);

@@ -46,7 +46,7 @@ mod tests {
         let nodes: Vec<_> = (0..10).map(node).collect();
         let coordinators: Vec<_> = (0..12).map(|k| coordinator(key(k), nodes.iter().copied())).collect();
         let places: Vec<_> =
-            coordinators.iter().map(|home| nodes.iter().position(|node| Some(*node) == *home).unwrap()).collect();
+            coordinators.iter().map(|winner| nodes.iter().position(|node| Some(*node) == *winner).unwrap()).collect();
         assert_eq!(places, [4, 2, 6, 9, 3, 0, 3, 7, 3, 1, 9, 1]);
     }
 

@@ -267,8 +267,12 @@ mod tests {
         ];
         assert_eq!(choose_copy_route(&places, 3), Some((node(5), node(2))));
         assert_eq!(choose_copy_route(&places, 2), None);
-        assert_eq!(choose_copy_route(&places[2..], 2), None, "nobody has it");
-        assert_eq!(choose_copy_route(&[place(1, 0, 0, true), place(2, 0, 5, false)], 2), None, "nobody has room");
+        assert_eq!(choose_copy_route(&places[2..], 2), None, "no node has the object");
+        assert_eq!(
+            choose_copy_route(&[place(1, 0, 0, true), place(2, 0, 5, false)], 2),
+            None,
+            "no node has enough free space"
+        );
     }
 
     #[test]
@@ -326,10 +330,10 @@ mod tests {
         replication.report(at(2000), node(1), |_| Some(node(2)), &mut out);
         assert_eq!(demands(&mut out), [(node(2), 10)]);
         replication.member_gone(at(2000), node(4));
-        assert_eq!(replication.deadline(), None, "that one was told nothing");
+        assert_eq!(replication.deadline(), None, "the departed node had received no report");
         replication.member_gone(at(2000), node(2));
         replication.report(replication.deadline().unwrap(), node(1), |_| Some(node(3)), &mut out);
-        assert_eq!(demands(&mut out), [(node(3), 9)], "it has decayed a little");
+        assert_eq!(demands(&mut out), [(node(3), 9)], "the demand has decayed slightly");
     }
 
     /// Returns the recipient and request count of each report that was sent.

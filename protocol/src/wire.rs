@@ -89,7 +89,7 @@ pub(crate) fn encode_frame(kind: u8, body: &[u8]) -> Vec<u8> {
 
 /// Encodes the header of a frame whose body has `length` bytes.
 pub(crate) fn frame_head(kind: u8, mut length: usize) -> Vec<u8> {
-    debug_assert!(length <= BODY_MAX, "a message of kind {kind} outgrew its frame");
+    debug_assert!(length <= BODY_MAX, "a message of kind {kind} is too large for a frame");
     let mut bytes = Vec::with_capacity(HEADER_MAX);
     bytes.push(kind);
     while length > 0x7f {

@@ -66,7 +66,7 @@ pub fn safety_violations(world: &World) -> Vec<String> {
             let culprit = &world.nodes[world.index(*peer)];
             // Ignore complaints made by dishonest nodes.
             if !culprit.is_dishonest && !node.is_dishonest && *why != PeerFault::Version {
-                violations.push(format!("{:?} complained of a sound node: {why}", node.id));
+                violations.push(format!("{:?} reported a correct node as faulty: {why}", node.id));
             }
         }
     }

@@ -445,7 +445,8 @@ impl World {
             Source::AwaitingLease
                 if silent > LEASE_RESPONSE_MAX && self.awake_for(node, LEASE_RESPONSE_MAX + STARTUP_GRACE) =>
             {
-                self.violations.push(format!("a claim of node {node} was not answered for {silent} µs at {now}"));
+                self.violations
+                    .push(format!("a lease request of node {node} had no response for {silent} µs at {now}"));
                 self.next_source(node, key, None);
             }
             Source::Peer(peer) if download.ready_at <= now => self.report_peer_outcome(node, key, peer, silent),

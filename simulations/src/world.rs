@@ -196,7 +196,7 @@ impl World {
     /// runs.
     pub fn start(&mut self, number: usize) {
         let node = &mut self.nodes[number];
-        assert!(node.cluster.is_none(), "it runs already");
+        assert!(node.cluster.is_none(), "the node is already running");
         node.lives += 10_000;
         node.started = self.now;
         let now = Instant::from_micros(self.now + node.clock);

@@ -17,7 +17,7 @@ fn start_site(count: usize, seed: u64) -> World {
     let mut world = World::new(NetworkModel::default(), count, seed);
     (0..count).for_each(|node| world.start(node));
     world.announce_all();
-    assert!(world.run_until(seconds(5), members_agree).is_some(), "not all are members");
+    assert!(world.run_until(seconds(5), members_agree).is_some(), "the nodes did not agree on the members");
     world
 }
 
@@ -49,10 +49,12 @@ fn joining_nodes_learn_each_others_inventory() {
     world.run(seconds(2));
     world.start(1);
     world.announce(1);
-    world.run_until(seconds(2), members_agree).expect("members");
-    world.run_until(seconds(2), |world| inventories_agree(world) && holders_known(world, KEY)).expect("caught up");
+    world.run_until(seconds(2), members_agree).expect("the nodes agree on the members");
+    world
+        .run_until(seconds(2), |world| inventories_agree(world) && holders_known(world, KEY))
+        .expect("the inventories converge");
     world.evict(0, KEY);
-    world.run_until(seconds(2), |world| holders_known(world, KEY)).expect("evicted");
+    world.run_until(seconds(2), |world| holders_known(world, KEY)).expect("the eviction is known everywhere");
     assert_safe(&world);
 }
 
@@ -61,7 +63,7 @@ fn concurrent_requests_cause_one_upstream_download() {
     let mut world = start_site(3, 2);
     world.publish(KEY, 20 * MB);
     (0..3).for_each(|node| world.request(node, KEY));
-    world.run_until(seconds(30), |world| world.data.is_idle()).expect("served");
+    world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
     assert_eq!(world.data.upstream_fetches[&KEY], 1);
     assert_eq!(world.data.upstream_bytes[&KEY], 20 * MB);
     assert_eq!(world.data.alone, 0);
@@ -80,8 +82,8 @@ fn follower_resumes_the_download_when_the_fetcher_crashes() {
         world.request(0, key);
         world.run(seconds(1));
         world.crash(1);
-        world.run_until(seconds(30), |world| world.data.is_idle()).expect("served");
-        assert_eq!(world.data.upstream_fetches[&key], 2, "the home is {coordinator}");
+        world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
+        assert_eq!(world.data.upstream_fetches[&key], 2, "the coordinator is {coordinator}");
         // The second downloader resumes after the bytes that it received from the first.
         assert!(world.data.upstream_bytes[&key] < 55 * MB, "{} bytes", world.data.upstream_bytes[&key]);
         assert_safe(&world);
@@ -97,7 +99,7 @@ fn download_proceeds_when_the_coordinator_has_crashed() {
     // Send the requests before any node has detected the crash.
     world.request(1, key);
     world.request(2, key);
-    world.run_until(seconds(5), |world| world.data.is_idle()).expect("served");
+    world.run_until(seconds(5), |world| world.data.is_idle()).expect("all requests are served");
     assert_eq!(world.data.upstream_fetches[&key], 1);
     assert_safe(&world);
 }
@@ -130,7 +132,7 @@ fn popular_object_is_replicated_and_a_lost_copy_replaced() {
     assert_eq!(world.data.holders(KEY).len(), 2, "a second copy within the minute");
     assert_eq!(world.data.upstream_fetches.get(&KEY), None);
     world.crash(0);
-    world.run_until(seconds(30), |world| world.data.holders(KEY).len() >= 3).expect("made again");
+    world.run_until(seconds(30), |world| world.data.holders(KEY).len() >= 3).expect("the lost copy is replaced");
     assert_safe(&world);
 }
 
@@ -149,7 +151,7 @@ fn a_node_that_drains_hands_over_its_sole_copies() {
     world.handle_input(0, Input::Drain(true));
     world.handle_input(0, Input::Offer(KEY));
     keys.iter().for_each(|key| world.handle_input(0, Input::Offer(*key)));
-    world.run_until(seconds(10), |world| world.data.handovers.len() == 21).expect("all answered");
+    world.run_until(seconds(10), |world| world.data.handovers.len() == 21).expect("every offer gets a response");
     assert!(
         world.data.handovers.iter().all(|(_, key, to)| to.is_none() == (*key == KEY)),
         "{:?}",
@@ -157,11 +159,11 @@ fn a_node_that_drains_hands_over_its_sole_copies() {
     );
     world.leave(0);
     world.run(seconds(1));
-    assert!(members_agree(&world), "a goodbye is heard at once");
+    assert!(members_agree(&world), "a departure is noticed immediately");
     for key in keys {
         world.request(1, key);
     }
-    world.run_until(seconds(10), |world| world.data.is_idle()).expect("served");
+    world.run_until(seconds(10), |world| world.data.is_idle()).expect("all requests are served");
     assert!(world.data.upstream_fetches.is_empty());
     assert_safe(&world);
 }
@@ -171,14 +173,14 @@ fn partitioned_site_keeps_serving_and_merges_again() {
     let mut world = start_site(3, 8);
     world.publish(KEY, MB);
     world.set_partition(2, 1);
-    world.run_until(seconds(10), members_agree).expect("both halves know");
+    world.run_until(seconds(10), members_agree).expect("each half agrees on its members");
     world.request(2, KEY);
     world.request(0, KEY);
-    world.run_until(seconds(5), |world| world.data.is_idle()).expect("served");
-    assert_eq!(world.data.upstream_fetches[&KEY], 2, "once in each half");
+    world.run_until(seconds(5), |world| world.data.is_idle()).expect("all requests are served");
+    assert_eq!(world.data.upstream_fetches[&KEY], 2, "each half fetches the object once");
     world.run(seconds(60));
     world.set_partition(2, 0);
-    world.run_until(seconds(60), |world| members_agree(world) && holders_known(world, KEY)).expect("one again");
+    world.run_until(seconds(60), |world| members_agree(world) && holders_known(world, KEY)).expect("the halves merge");
     assert_safe(&world);
 }
 
@@ -191,14 +193,14 @@ fn node_with_incompatible_version_is_refused_until_upgraded() {
     world.run(seconds(60));
     let members = |node: usize| world.nodes[node].cluster.as_ref().unwrap().status().members.len();
     assert_eq!([members(0), members(1), members(2)], [1, 1, 0]);
-    assert!(world.nodes[0].sent < 60_000, "refusals are rare: {} bytes", world.nodes[0].sent);
+    assert!(world.nodes[0].sent < 60_000, "rejected nodes retry rarely: {} bytes", world.nodes[0].sent);
     assert_safe(&world);
     // After an upgrade to a compatible version, the node can join.
     world.crash(2);
     world.configure(2, |config| config.versions = 1..=6);
     world.start(2);
     world.announce(2);
-    world.run_until(seconds(60), members_agree).expect("joined");
+    world.run_until(seconds(60), members_agree).expect("the node joins");
 }
 
 #[test]
@@ -210,14 +212,14 @@ fn misbehaving_peer_is_banned_without_disrupting_the_site() {
         world.run(Duration::from_millis(50));
     }
     let malformed = world.nodes[0].reported_faults.iter().filter(|(_, why)| *why == PeerFault::Malformed).count();
-    assert_eq!(malformed, 4, "put aside after four");
+    assert_eq!(malformed, 4, "the peer is banned after four violations");
     assert!(world.nodes[0].cluster.as_ref().unwrap().reachable_members().eq([world.nodes[1].id]));
     world.publish(KEY, MB);
     world.request(0, KEY);
     world.request(1, KEY);
-    world.run_until(seconds(5), |world| world.data.is_idle()).expect("served");
+    world.run_until(seconds(5), |world| world.data.is_idle()).expect("all requests are served");
     assert_eq!(world.data.upstream_fetches[&KEY], 1);
-    world.run_until(seconds(120), members_agree).expect("it gets another chance");
+    world.run_until(seconds(120), members_agree).expect("the ban expires");
     assert_safe(&world);
 }
 
@@ -263,11 +265,11 @@ fn duplicate_identity_is_detected_without_a_third_node() {
         assert_eq!(
             (world.nodes[0].duplicates, world.nodes[1].duplicates),
             (1, 1),
-            "each is told, and not at every turn"
+            "each node reports the duplicate once"
         );
         assert!(world.nodes[0].sent < 20_000, "{} bytes", world.nodes[0].sent);
         world.run(seconds(90));
-        assert!(world.nodes[0].duplicates > 1, "while it lasts it is said again");
+        assert!(world.nodes[0].duplicates > 1, "a lasting duplicate is reported again");
     }
 }
 
@@ -282,11 +284,11 @@ fn node_that_dials_itself_reports_no_duplicate() {
     });
     world.start(0);
     world.run(seconds(60));
-    assert!(world.nodes[0].sent > 0, "it has met itself");
+    assert!(world.nodes[0].sent > 0, "the node has connected to itself");
     assert_eq!(world.nodes[0].duplicates, 0);
     let sent = world.nodes[0].sent;
     world.run(seconds(600));
-    assert_eq!(world.nodes[0].sent, sent, "and leaves it at that");
+    assert_eq!(world.nodes[0].sent, sent, "the node does not dial itself again");
 }
 
 #[test]
@@ -300,7 +302,7 @@ fn node_rejoins_after_its_wall_clock_went_back() {
     world.start_in_the_past(1);
     world.announce(1);
     let agree = |world: &World| members_agree(world) && inventories_agree(world) && holders_known(world, KEY);
-    world.run_until(seconds(10), agree).expect("joined");
+    world.run_until(seconds(10), agree).expect("the node joins");
     assert_safe(&world);
 }
 
@@ -311,7 +313,7 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
     world.publish(KEY, MB);
     world.put(1, KEY);
     let agree = |world: &World| members_agree(world) && inventories_agree(world) && holders_known(world, KEY);
-    world.run_until(seconds(10), agree).expect("known");
+    world.run_until(seconds(10), agree).expect("the holders are known");
     // The clock goes back a day, is corrected, goes forward a day, and is corrected again.
     for jump in [-DAY_MILLIS, DAY_MILLIS, DAY_MILLIS, -DAY_MILLIS] {
         world.crash(1);
@@ -319,15 +321,15 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
         world.jump_wall_clock(1, jump);
         world.start(1);
         world.announce(1);
-        world.run_until(seconds(10), agree).expect("joined");
+        world.run_until(seconds(10), agree).expect("the node joins");
         assert!(world.nodes.iter().all(|node| node.duplicates == 0), "{jump}");
     }
     // A machine sees such a jump when it resumes from suspend.
     world.jump_clock(2, DAY_MILLIS as u64 * 1000);
-    world.run_until(seconds(10), agree).expect("it jumped");
+    world.run_until(seconds(10), agree).expect("the site recovers from the clock jump");
     world.request(0, KEY);
     world.request(2, KEY);
-    world.run_until(seconds(10), |world| world.data.is_idle()).expect("served");
+    world.run_until(seconds(10), |world| world.data.is_idle()).expect("all requests are served");
     assert!(world.data.upstream_fetches.is_empty());
     assert_safe(&world);
 }
@@ -340,10 +342,14 @@ fn node_survives_a_short_freeze_and_rejoins_after_a_long_one() {
     assert!(members_agree(&world));
     world.freeze(1, 8_000_000);
     world.run(seconds(7));
-    assert!(!members_agree(&world), "it is believed dead");
-    world.run_until(seconds(10), |world| members_agree(world) && inventories_agree(world)).expect("it came back");
+    assert!(!members_agree(&world), "the frozen node is considered dead");
+    world
+        .run_until(seconds(10), |world| members_agree(world) && inventories_agree(world))
+        .expect("the frozen node rejoins");
     world.jump_clock(2, 3_600_000_000);
-    world.run_until(seconds(10), |world| members_agree(world) && inventories_agree(world)).expect("it jumped");
+    world
+        .run_until(seconds(10), |world| members_agree(world) && inventories_agree(world))
+        .expect("the site recovers from the clock jump");
     assert_safe(&world);
 }
 
@@ -358,7 +364,7 @@ fn resumed_node_catches_up_before_downloading_from_upstream() {
         world.request(1, KEY);
         world.run(Duration::from_millis(900));
         world.request(0, KEY);
-        world.run_until(seconds(2), |world| world.data.is_idle()).expect("served");
+        world.run_until(seconds(2), |world| world.data.is_idle()).expect("all requests are served");
         assert_eq!(world.data.upstream_fetches[&KEY], 1, "seed {seed}");
         assert_safe(&world);
     }
@@ -385,7 +391,7 @@ fn nodes_join_through_a_seed_without_mdns() {
         world.start(node);
         world.run(seconds(3));
     });
-    world.run_until(seconds(10), members_agree).expect("joined");
+    world.run_until(seconds(10), members_agree).expect("the node joins");
     assert_safe(&world);
 }
 
@@ -407,7 +413,7 @@ fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
     let mut world = World::new(NetworkModel::default(), 4, 25);
     (0..3).for_each(|node| world.start(node));
     world.announce_all();
-    world.run_until(seconds(5), members_agree).expect("members");
+    world.run_until(seconds(5), members_agree).expect("the nodes agree on the members");
     world.handle_input(0, Input::BackOff { upstream: KEY, time: seconds(60) });
     let left = |world: &World, node: usize| world.nodes[node].cluster.as_ref().unwrap().remaining_backoff(KEY);
     world.run(seconds(1));
@@ -419,7 +425,7 @@ fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
     world.run(seconds(1));
     assert!(
         (seconds(40)..seconds(50)).contains(&left(&world, 3)),
-        "a newcomer hears what is left: {:?}",
+        "a new member learns the remaining backoff: {:?}",
         left(&world, 3)
     );
     world.run(seconds(50));
@@ -450,12 +456,14 @@ fn purge_reaches_all_nodes_including_those_that_were_down() {
         let mut world = start_site(4, 100 + seed);
         world.publish(KEY, MB);
         (0..4).for_each(|node| world.put(node, KEY));
-        world.run_until(seconds(5), |world| holders_known(world, KEY)).expect("known");
+        world.run_until(seconds(5), |world| holders_known(world, KEY)).expect("the holders are known");
         // Issue the purge while one node is down and another is frozen.
         world.crash(3);
         world.freeze(2, 3_000_000);
         world.purge(0, KEY);
-        world.run_until(seconds(10), |world| world.data.holders(KEY) == [3]).expect("forgotten by all that are here");
+        world
+            .run_until(seconds(10), |world| world.data.holders(KEY) == [3])
+            .expect("all running nodes purge the object");
         let [(objects, nodes, _)] = world.data.purged[..] else { panic!("{:?}", world.data.purged) };
         assert!((1..=2).contains(&objects) && u64::from(nodes) == objects, "seed {seed}: {:?}", world.data.purged);
         // The node that issued the purge is down by the time the last node returns.
@@ -464,11 +472,13 @@ fn purge_reaches_all_nodes_including_those_that_were_down() {
         world.run(seconds(5));
         world.start(3);
         world.announce(3);
-        world.run_until(seconds(5), |world| world.data.holders(KEY).is_empty()).expect("told of it when it was back");
+        world
+            .run_until(seconds(5), |world| world.data.holders(KEY).is_empty())
+            .expect("the restarted node learns of the purge");
         // A copy downloaded after the purge must be kept.
         world.run(seconds(5));
         world.request(1, KEY);
-        world.run_until(seconds(30), |world| world.data.is_idle()).expect("served");
+        world.run_until(seconds(30), |world| world.data.is_idle()).expect("all requests are served");
         world.start(0);
         world.announce(0);
         world.run(seconds(20));

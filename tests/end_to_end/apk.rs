@@ -49,13 +49,13 @@ impl<'a> Apk<'a> {
         let mut connection = self.connection.take().unwrap_or_else(|| Connection::open(&self.node.address()));
         connection
             .send(&format!("GET {target} HTTP/1.1\r\n{condition}Host: {host}\r\nUser-Agent: libfetch/2.0\r\n\r\n"));
-        let response = connection.read_response(false).expect("an answer");
+        let response = connection.read_response(false).expect("a response");
         assert!(response.complete, "{path}");
         // Without a `Content-Length`, apk would accept a truncated body as complete.
         let length = response.header("content-length").map(|length| length.parse().unwrap());
         assert!(response.status == 304 || length == Some(response.body.len()), "{:?}", response.headers);
         let is_kept = response.header("connection").is_some_and(|value| value.eq_ignore_ascii_case("keep-alive"));
-        assert!(is_kept, "each file would take a connection of its own: {:?}", response.headers);
+        assert!(is_kept, "apk would open a new connection for each file: {:?}", response.headers);
         self.connection = Some(connection);
         response
     }
@@ -121,7 +121,10 @@ fn four_clients_cause_one_package_download() {
     }
     assert_eq!(origin.sent(".apk"), package.len());
     let asked = origin.requests(INDEX_PATH);
-    assert!(asked.len() == 4 && asked[1..].iter().all(|seen| seen.sent == 0), "each update asks, one gets content");
+    assert!(
+        asked.len() == 4 && asked[1..].iter().all(|seen| seen.sent == 0),
+        "each update revalidates, and only the first gets content"
+    );
 }
 
 #[test]
@@ -133,7 +136,7 @@ fn update_is_seen_at_once_and_unchanged_index_is_not_downloaded() {
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
         let index = apk.get(INDEX_PATH, CachedCopy::Refresh);
-        assert_eq!(index.header("last-modified"), Some(first), "it becomes the date of the file");
+        assert_eq!(index.header("last-modified"), Some(first), "apk uses this as the file's date");
         assert_eq!(apk.get(INDEX_PATH, CachedCopy::Since(first)).status, 304);
     }
     let newer = publish(&origin, "1.1-r0", 2, second);
@@ -171,7 +174,7 @@ fn missing_file_gets_a_complete_error_response() {
     for as_proxy in [true, false] {
         let mut apk = Apk::new(&node, &origin, as_proxy);
         assert_eq!(apk.get(&package_path("9.9-r9"), CachedCopy::Nothing).status, 404);
-        assert_eq!(apk.update_and_fetch().0, "1.0-r0", "and the next request is answered");
+        assert_eq!(apk.update_and_fetch().0, "1.0-r0", "the connection is still usable");
     }
 }
 
@@ -187,7 +190,11 @@ fn apk_falls_back_to_upstream_when_the_node_is_refused() {
         assert_eq!((response.status, response.header("location")), (302, Some(&*origin.url(&path))));
         let why = response.header("proxy-status").unwrap();
         assert!(why.starts_with("imirror; details=") && why.contains(&status.to_string()), "{why}");
-        assert_eq!(Apk::new(&node, &origin, true).get(&path, CachedCopy::Nothing).status, status, "it would come back");
-        assert_eq!(node.get(&origin.url(&path)).status, status, "others have a next server");
+        assert_eq!(
+            Apk::new(&node, &origin, true).get(&path, CachedCopy::Nothing).status,
+            status,
+            "a redirect would lead back to the proxy"
+        );
+        assert_eq!(node.get(&origin.url(&path)).status, status, "other clients try their next server");
     }
 }

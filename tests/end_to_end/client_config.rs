@@ -96,7 +96,7 @@ impl Client<'_> {
         assert!(request_count(&first) >= 2);
 
         self.configure(&["--undo"]);
-        assert_eq!(self.machine.configuration(), before, "to the byte");
+        assert_eq!(self.machine.configuration(), before, "--undo restores the configuration exactly");
         self.assert_downloads(1, "by itself again");
     }
 }

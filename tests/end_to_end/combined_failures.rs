@@ -51,12 +51,13 @@ fn site_keeps_serving_through_faults_and_recovers() {
     check(&site[..2], 0..16);
     site[2].run();
     check(&site, 0..16);
-    assert!(!is_healthy(&site[0]), "it says that its disk is gone");
+    assert!(!is_healthy(&site[0]), "the node reports its missing disk");
 
     site[0].namespace().mount_memory(&site[0].dir().join("cache"), "size=64m");
     check(&site, 0..16);
     site.iter().for_each(|node| node.wait_for(|| is_healthy(node) && live_node_count(node) == 3));
     publish(16..20);
     check(&site, 16..20);
-    (16..20).for_each(|i| assert_eq!(origin.sent(&name(i)), FILE_BYTES, "{i}: once for the whole site, as before"));
+    (16..20)
+        .for_each(|i| assert_eq!(origin.sent(&name(i)), FILE_BYTES, "{i}: the site still downloads each file once"));
 }

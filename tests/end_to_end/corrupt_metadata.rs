@@ -56,10 +56,10 @@ fn damaged_index_pages_lose_no_cached_object() {
         node.wait_for_objects(stored);
         let sent = origin.sent(".deb");
         (0..stored).for_each(|i| check(&node, i));
-        assert_eq!(origin.sent(".deb"), sent, "seed {seed}: all of it is stored");
+        assert_eq!(origin.sent(".deb"), sent, "seed {seed}: all objects are cached");
     }
     let output = node.log().matches("the index is damaged").count();
-    assert!((1..=16).contains(&output), "once each time: {output}");
+    assert!((1..=16).contains(&output), "each corruption is logged once: {output}");
 }
 
 fn packages_known(node: &Node) -> serde_json::Value {

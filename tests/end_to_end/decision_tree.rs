@@ -227,7 +227,7 @@ fn head_conditional_and_range_requests_follow_the_same_rules() {
     let text = String::from_utf8_lossy(&many.body);
     assert_eq!((many.status, many.complete, text.matches("Content-Range: bytes ").count()), (206, true, 256));
     let most = node.get_with(&url, &["Range: bytes=0-249999,250001-499999"]);
-    assert_eq!((most.status, most.body == body), (200, true), "parts would be longer than all of it");
+    assert_eq!((most.status, most.body == body), (200, true), "a multipart body would be longer than the file");
     assert_eq!(origin.sent(DEB_PATH), body.len());
 }
 
@@ -239,7 +239,7 @@ fn only_if_cached_miss_gets_504_and_credentials_bypass_the_cache() {
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 504);
     assert_eq!(origin.requests(DEB_PATH).len(), 0);
     assert_eq!(node.get_with(&url, &["Authorization: Basic eDp5"]).status, 200);
-    assert!(node.objects().is_empty(), "what carries credentials is not stored");
+    assert!(node.objects().is_empty(), "a response to a request with credentials is not cached");
     assert_eq!(node.get(&url).status, 200);
     assert_eq!(node.get_with(&url, &["Cache-Control: only-if-cached"]).status, 200);
 }
@@ -360,5 +360,5 @@ fn servers_with_different_etags_each_send_a_file_once() {
     let sent = origin.sent(path);
     assert_eq!(ask("3"), 304);
     let more = origin.sent(path) - sent;
-    assert!(more < 30_000_000, "the answer is called off at its head: {more}");
+    assert!(more < 30_000_000, "the download is cancelled after the headers: {more}");
 }

@@ -50,7 +50,7 @@ impl DiscoveryHarness {
         while !seen.iter().any(&wanted) {
             let next =
                 self.runtime.block_on(async { tokio::time::timeout(Duration::from_secs(30), self.found.recv()).await });
-            seen.push(next.unwrap_or_else(|_| panic!("{what} is not heard, only {seen:?}")).unwrap());
+            seen.push(next.unwrap_or_else(|_| panic!("{what} was not discovered; found only {seen:?}")).unwrap());
         }
     }
 
@@ -99,7 +99,7 @@ fn nodes_discover_their_own_site_only() {
     {
         for candidate in &search.seen {
             let peer = candidate.peer.unwrap();
-            assert!(peer != id(own) && site.map(id).contains(&peer), "node {own} hears of {candidate:?}");
+            assert!(peer != id(own) && site.map(id).contains(&peer), "node {own} discovered {candidate:?}");
             assert!(!candidate.address.ip().is_loopback(), "{candidate:?}");
         }
     }
@@ -274,7 +274,10 @@ fn discovery_works_without_ipv4_or_a_router() {
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     let _second = DiscoveryHarness::start(lan.host(1), 2, 7);
     first.wait_for_node(2, "[fe80::2%2]:3142");
-    assert!(first.discovery.as_ref().unwrap().addresses().borrow().is_empty(), "others have no use for these");
+    assert!(
+        first.discovery.as_ref().unwrap().addresses().borrow().is_empty(),
+        "link-local addresses are not advertised"
+    );
 }
 
 #[test]

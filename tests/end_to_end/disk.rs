@@ -54,7 +54,7 @@ fn file_that_does_not_fit_passes_through_whole() {
     origin.put("/long_1.deb", long.clone());
     get(&origin, &node, "/long_1.deb", &big);
     let first = origin.sent("/long_1.deb");
-    assert!(first > big.len() && first < 2 * big.len(), "the rest was asked for, and only that: {first}");
+    assert!(first > big.len() && first < 2 * big.len(), "only the remainder was requested: {first}");
     // On the second request, the node already knows that the file does not fit.
     get(&origin, &node, "/long_1.deb", &big);
     assert_eq!(origin.sent("/long_1.deb"), first + big.len());
@@ -135,18 +135,23 @@ fn full_disk_is_reported_once_and_the_node_recovers() {
         assert_eq!(origin.sent("_1.deb"), 6 * 300_000, "killed: {kill}");
     }
     fetch(&origin, &node, &name(3), &bodies[3]);
-    assert_eq!(count_in_log(&node, "new files are served without being cached"), 2, "once each run: {}", node.log());
+    assert_eq!(
+        count_in_log(&node, "new files are served without being cached"),
+        2,
+        "one warning for each run: {}",
+        node.log()
+    );
     // Repeat the check after a purge has tried to write to the index.
     let purged = node.command(&["purge", &origin.url(&name(0))]).output().unwrap();
     assert!(purged.status.success(), "{purged:?}");
     for _ in 0..3 {
         (1..3).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     }
-    assert_eq!(origin.sent("_1.deb"), 7 * 300_000, "two were hits");
+    assert_eq!(origin.sent("_1.deb"), 7 * 300_000, "two packages were hits");
     node.namespace().shell("rm \"$1\"/filler", &cache);
     (3..6).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     (3..6).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
-    assert_eq!(origin.sent("_1.deb"), 10 * 300_000, "they have been stored now");
+    assert_eq!(origin.sent("_1.deb"), 10 * 300_000, "the packages are cached now");
     assert_eq!((health(&node).0, count_in_log(&node, "new files are being cached again")), (200, 1), "{}", node.log());
     node.wait_for_objects(5);
 }
@@ -191,7 +196,7 @@ fn full_disk_makes_the_cache_evict_objects() {
         node.log()
     );
     get(&origin, &node, &name(15), &bodies[15]);
-    assert_eq!(origin.sent(&name(15)), 1_000_000, "it has been stored");
+    assert_eq!(origin.sent(&name(15)), 1_000_000, "the package was cached");
     // An evicted object is still a miss after the node has been killed.
     node.kill();
     node.run();
@@ -247,7 +252,7 @@ fn an_index_that_could_not_be_written_recovers() {
     (0..3).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     (0..3).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
     let sent: Vec<usize> = (0..3).map(|i| origin.sent(&name(i)) / 300_000).collect();
-    assert_eq!(sent, [3, 1, 2], "one was a hit, the others were passed on: {}", node.log());
+    assert_eq!(sent, [3, 1, 2], "one package was a hit, and the others passed through: {}", node.log());
 
     limit("unlimited");
     (0..3).for_each(|i| fetch(&origin, &node, &name(i), &bodies[i]));
@@ -293,8 +298,8 @@ fn node_waits_for_an_unmounted_disk() {
         fetch(&origin, &node, "/a_1.deb", &bodies[0]);
         fetch(&origin, &node, "/b_1.deb", &bodies[1]);
     }
-    assert_eq!(origin.sent("/b_1.deb"), 600_000, "it is passed on");
-    assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 0, "nothing is written to the disk beneath");
+    assert_eq!(origin.sent("/b_1.deb"), 600_000, "the package passes through");
+    assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 0, "nothing is written under the bare mount point");
     let (status, reason) = health(&node);
     assert!(status == 503 && reason.contains("is no longer mounted"), "{reason}");
     // The node also accepts a different disk at the same mount point.
@@ -315,7 +320,7 @@ fn inode_exhaustion_evicts_objects() {
     let last = 149;
     let sent = origin.sent(&name(last));
     get(&origin, &node, &name(last), &content(last, 20_000));
-    assert_eq!((origin.sent(&name(last)), health(&node).0), (sent, 200), "the last is stored: {}", node.log());
+    assert_eq!((origin.sent(&name(last)), health(&node).0), (sent, 200), "the last package is cached: {}", node.log());
 }
 
 /// FUSE disk pools and directories on a NAS may not support `mmap`.

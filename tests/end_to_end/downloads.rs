@@ -70,7 +70,7 @@ fn file_purged_during_its_download_is_not_stored() {
         client.read(2_000_000);
         assert!(node.command(arguments).status().unwrap().success());
         origin.release();
-        assert!(client.read(2_000_000) == body[2_000_000..], "who reads it reads on");
+        assert!(client.read(2_000_000) == body[2_000_000..], "a current reader can finish");
         node.wait_for(|| node.status()["flights"] == serde_json::json!([]));
         assert_eq!(node.status()["cache"]["objects"], 0, "{arguments:?}");
     }
@@ -111,7 +111,7 @@ fn closed_connection_is_not_taken_for_the_end_of_the_file() {
         origin.put(path, half.clone().with_misbehaviour(Misbehaviour::NoLength));
         // The truncated response looks complete to the client, as it would without a node.
         assert_eq!(node.get(&url).body.len(), 200_000);
-        assert!(node.objects().is_empty(), "{path} may be half of it");
+        assert!(node.objects().is_empty(), "{path} may be truncated and must not be cached");
         origin.put(path, whole.clone());
         assert!((0..2).all(|_| node.get(&url).body == *whole.body), "{path}");
         node.command(&["purge", &url]).status().unwrap();
@@ -157,7 +157,7 @@ fn client_never_gets_a_range_that_it_did_not_request() {
                 Misbehaviour::None => {
                     assert!(response.status == 200 && response.body == *short.body, "{path}: {}", response.status)
                 }
-                _ => assert_eq!(response.status, 502, "a server that says 304 to everything"),
+                _ => assert_eq!(response.status, 502, "the server responds with 304 to every request"),
             }
             node.command(&["purge", &url]).status().unwrap();
         }
@@ -182,7 +182,7 @@ fn two_versions_are_never_spliced() {
     let mut got = client.read(500_000);
     origin.put(RPM_PATH, Page::new(new.clone()).modified("Tue, 03 Jan 2023 03:04:05 GMT"));
     got.extend(client.read(3_000_000));
-    assert!(got == old[..got.len()] || got == old, "bytes of two versions");
+    assert!(got == old[..got.len()] || got == old, "the body mixes two versions");
     let next = node.get(&url);
     assert!(next.complete && (next.body == new || next.body == old));
     assert!(node.get(&url).body == new);
@@ -204,7 +204,7 @@ fn another_mirror_of_the_repository_takes_over() {
     assert!(node.get(&second.url("/two/a.rpm")).body == body);
     second.put("/two/b.rpm", Page::new(body.clone()));
     let lacking = imirror_tests::http::request(&node.address(), "GET", "/lab/b.rpm", &node.address(), &[]);
-    assert_eq!(lacking.status, 200, "a mirror that lacks a package is not the last word");
+    assert_eq!(lacking.status, 200, "a 404 from one mirror leads to the next");
 }
 
 #[test]

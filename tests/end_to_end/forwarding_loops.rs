@@ -123,7 +123,7 @@ fn loop_between_two_nodes_is_detected() {
         nodes.iter_mut().for_each(Node::stop);
         let all: usize = nodes.iter().map(|node| request_count(node, "repo.example.org")).sum();
         // If a node probes the host a second later, the probe adds as many log lines as a request does.
-        assert!((8..=24).contains(&all), "{all} requests of four: once round each");
+        assert!((8..=24).contains(&all), "{all} log lines for four requests; each loops once");
     }
 }
 
@@ -151,7 +151,7 @@ fn loop_between_a_node_and_squid_is_detected() {
             assert_eq!((response.status, response.body == body), (200, true), "{is_told}: {}", body_text(&response));
             assert_eq!(origin.requests(&path).len(), 1);
             let through_node = origin.requests(&path)[0].headers["via"].contains("(imirror)");
-            assert_eq!(through_node, is_told, "told, Squid goes direct for the node, else for the client");
+            assert_eq!(through_node, is_told, "Squid goes direct for the node if configured, otherwise for the client");
         }
         nodes.iter_mut().for_each(Node::stop);
         for number in 0..8 {
@@ -184,7 +184,7 @@ fn loop_through_a_squid_rewrite_is_detected() {
     assert_eq!(direct.status, 404);
     nodes[0].stop();
     assert_eq!(request_count(&nodes[0], DEB_PATH), 1);
-    assert_eq!(request_count(&nodes[0], "b_1_all.deb"), 0, "what comes from a node goes to none");
+    assert_eq!(request_count(&nodes[0], "b_1_all.deb"), 0, "a node's request is never sent to a node");
 }
 
 /// If Squid strips `Via` and has no settings that prevent the loop, the `CDN-Loop` header still reveals it.

@@ -41,7 +41,7 @@ fn icp_response(icp_address: SocketAddr, datagram: &[u8], timeout: Duration) -> 
 
 fn icp_opcode(icp_address: SocketAddr, url: &str) -> u8 {
     let query = icp::encode_query(&icp::IcpQuery { number: 0x1234_5678, url });
-    icp_response(icp_address, &query, Duration::from_secs(30)).expect("an answer")
+    icp_response(icp_address, &query, Duration::from_secs(30)).expect("a response")
 }
 
 const HIT: u8 = 2;
@@ -60,11 +60,15 @@ fn icp_response_covers_the_whole_site() {
     assert_body(&site[0].get(&url), &body);
     site[0].wait_for(|| icp_opcode(icp_addresses[0], &url) == HIT);
     site[1].wait_for(|| icp_opcode(icp_addresses[1], &url) == HIT);
-    assert_eq!(icp_opcode(icp_addresses[1], &origin.url("/index.html")), MISS_NOFETCH, "it would only be passed on");
+    assert_eq!(
+        icp_opcode(icp_addresses[1], &origin.url("/index.html")),
+        MISS_NOFETCH,
+        "the node would not cache this URL"
+    );
     for no_url in ["", "example.org/a.deb", "ftp://example.org/a.deb", "http://a b/"] {
         assert_eq!(icp_opcode(icp_addresses[1], no_url), ERR, "{no_url}");
     }
-    assert_eq!(origin.requests(&package(1)).len(), 1, "nobody was asked");
+    assert_eq!(origin.requests(&package(1)).len(), 1, "ICP queries cause no upstream request");
     // As the ICP hit promised, the file comes from the peer without an upstream request.
     let only = ["Cache-Control: only-if-cached"];
     let response = site[1].get_with(&url, &only);
@@ -113,7 +117,7 @@ fn invalid_icp_query_is_counted_and_ignored() {
     }
     assert!(metrics.contains("imirror_icp_answers_total{answer=\"miss\"} 1"), "{metrics}");
     socket.set_nonblocking(true).unwrap();
-    assert!(socket.recv_from(&mut [0; 100]).is_err(), "no answer to any of them");
+    assert!(socket.recv_from(&mut [0; 100]).is_err(), "invalid datagrams get no response");
 
     let address = addresses(1)[0];
     let icp_address = SocketAddr::new(address.ip(), icp_port(&[address]));
@@ -152,7 +156,7 @@ fn squid_queries_the_nodes_over_icp() {
     let squid = Squid::with(&lines("sibling"));
     assert_body(&squid.get(&url), &body);
     assert!(squid.logged(&url, 1)[8].starts_with("SIBLING_HIT/127.0.0."), "{:?}", squid.logged(&url, 1));
-    assert_eq!(origin.requests(&package(1)).len(), 1, "a sibling fetches nothing");
+    assert_eq!(origin.requests(&package(1)).len(), 1, "a sibling sends no upstream request");
     assert_eq!(fetch_through_squid(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
 
     let parent = Squid::with(&lines("parent"));

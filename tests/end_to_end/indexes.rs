@@ -47,7 +47,7 @@ fn pip_install(node: &Node, index: &str, name: &str) -> Result<(), String> {
     let installed = pip.env("PIP_CONFIG_FILE", "/dev/null").output().expect("python3 is installed");
     let output = String::from_utf8_lossy(&installed.stderr).into_owned();
     let data = std::fs::read(dir.path().join(name).join("data")).map_err(|_| output)?;
-    assert!(data == content(1, 400_000), "another content");
+    assert!(data == content(1, 400_000), "the installed content differs");
     Ok(())
 }
 
@@ -76,7 +76,7 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
         assert_eq!(pip_install(&node, &index, "lab"), Ok(()));
     }
     assert_eq!(origin.sent(&file), bytes.len(), "two clients, one download");
-    assert_eq!(origin.requests("/simple/lab/").len(), 2, "the index is asked each time");
+    assert_eq!(origin.requests("/simple/lab/").len(), 2, "the index is revalidated each time");
     // While the index is down, both the page and the file come from the cache.
     origin.set_down(true);
     assert_eq!(pip_install(&node, &index, "lab"), Ok(()));
@@ -119,7 +119,7 @@ fn other_index_provides_digests_on_its_page() {
     assert_eq!(
         origin.requests(&file).iter().filter(|seen| seen.sent == bytes.len()).count(),
         2,
-        "one wrong, one right"
+        "one corrupt download and one correct download"
     );
 }
 

@@ -16,7 +16,7 @@ use super::packages::{PackageFixture, SYSTEM_SETUP_SCRIPT, debian, recipe, sourc
 
 /// Returns the install command that the first node prints.
 fn install_command(trial: &PackageFixture) -> String {
-    trial.site()["install"].as_str().expect("the node runs").to_owned()
+    trial.site()["install"].as_str().expect("the node is running").to_owned()
 }
 
 /// Returns the machine's users and every file that an installation can touch. Changes that other processes make under
@@ -59,7 +59,7 @@ fn one_command_turns_an_empty_machine_into_a_node() {
     trial.assert_requires_root();
     trial.is_member();
     machine.shell("imirror uninstall");
-    assert_eq!(changed_files(machine, &before), [""; 0], "nothing is left");
+    assert_eq!(changed_files(machine, &before), [""; 0], "no files remain");
 
     machine.shell(&line);
     trial.fetch();
@@ -256,7 +256,7 @@ fn binary_runs_with_an_older_c_library() {
     let output = run_command(Command::new("readelf").args(["--version-info", "--wide"]).arg(program()));
     let versions =
         output.split("Name: GLIBC_2.").skip(1).filter_map(|rest| rest.split([' ', '.']).next()?.parse().ok());
-    let newest: u32 = versions.max().expect("it is linked with the C library");
+    let newest: u32 = versions.max().expect("the binary is linked with the C library");
     assert!(newest <= 34, "2.{newest}: see .cargo/config.toml");
 }
 

@@ -68,7 +68,7 @@ fn tree_is_shared_across_mirrors_and_wrong_bytes_are_detected() {
     let node = Node::start(&[one.address(), two.address()], "");
     assert!(has_body(&get(&node, &one, IMAGE_PATH), &content(1, 3_000_000)));
     assert!(has_body(&get(&node, &two, IMAGE_PATH), &content(1, 3_000_000)));
-    assert_eq!(two.sent(IMAGE_PATH), 0, "it is here by its digest");
+    assert_eq!(two.sent(IMAGE_PATH), 0, "the image is found by its digest");
 
     // One mirror has a damaged kernel, and only the node reads the checksum list.
     one.put(KERNEL_PATH, Page::new(content(9, 40_000)));
@@ -94,7 +94,7 @@ fn republished_tree_is_served_at_once() {
         assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(seed, 40_000)), "{seed}");
     }
     origin.set_down(true);
-    assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(6, 40_000)), "what there is has to do");
+    assert!(has_body(&get(&node, &origin, KERNEL_PATH), &content(6, 40_000)), "the stale copy is served");
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn an_image_that_is_larger_than_the_cache_passes_through() {
         pieces.count()
     };
     assert_eq!((length(small), length(large), length(small)), (6, 40, 6));
-    assert_eq!(origin.sent(small), 6 << 20, "what is too large takes nobody's place");
+    assert_eq!(origin.sent(small), 6 << 20, "an oversized file evicts nothing");
 }
 
 #[test]

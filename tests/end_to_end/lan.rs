@@ -43,16 +43,16 @@ fn cut_link_blocks_traffic_until_it_is_restored() {
     let server = start_echo_server(lan.host(0));
     let mut stream = lan.host(1).connect(server).unwrap();
     assert!(echoes(&mut stream, b"before"));
-    assert!(reaches(lan.uplink(), server), "from where the bridge is");
+    assert!(reaches(lan.uplink(), server), "the uplink reaches the host");
 
     lan.cut(0);
     assert!(![lan.host(1), lan.host(2), lan.uplink()].iter().any(|host| reaches(host, server)));
-    assert!(reaches(lan.host(0), server), "the host itself runs on");
+    assert!(reaches(lan.host(0), server), "the host can still reach itself");
     stream.write_all(b"lost and ").unwrap();
     lan.heal(0);
     let mut back = [0; 9];
     stream.read_exact(&mut back).unwrap();
-    assert!(&back == b"lost and " && echoes(&mut stream, b"found"), "the connection has outlived it");
+    assert!(&back == b"lost and " && echoes(&mut stream, b"found"), "the connection survived the outage");
 
     lan.partition(&[0], &[1]);
     assert_eq!([1, 2].map(|i| reaches(lan.host(i), server)), [false, true]);

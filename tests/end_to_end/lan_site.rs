@@ -132,7 +132,7 @@ fn node_with_a_foreign_token_is_rejected_on_a_lan() {
     let seeds = format!("[site]\nseeds = [\"{}:3142\"]\n", lan.host(0).address());
     let stranger = start_node(&lan, 2, &other, &seeds);
     site[0].wait_for(|| counter_value(&site[0], "imirror_handshakes_refused_total ") >= 3);
-    assert_eq!(site[0].log().matches("was rejected because").count(), 1, "said once");
+    assert_eq!(site[0].log().matches("was rejected because").count(), 1, "the rejection is logged once");
     // No content is shared with the foreign node in either direction.
     assert_peer_hit(&site, &origin);
     let body = content(1, 2_000_000);
@@ -162,7 +162,7 @@ fn wrong_bytes_from_a_lan_peer_are_detected_before_they_are_served() {
     // The client runs on a different host from the node.
     let response = fetch(&lan, (lan.host(0).address(), 3142).into(), &url).unwrap();
     assert!(response.complete && response.body == body);
-    assert_eq!(origin.requests(RPM_PATH).len(), 1, "the rest came from upstream, in the same answer");
+    assert_eq!(origin.requests(RPM_PATH).len(), 1, "the same response continued from upstream");
     site[0].wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
     assert_eq!(counter_value(&site[0], "imirror_misbehaved_total "), 1);
     assert!(site[1].get(&url).body == body);
@@ -282,7 +282,7 @@ fn a_rolling_restart_under_load_costs_no_client_an_error() {
                         let url = origin.url(&paths[n]);
                         fetch(lan, addresses[(n + client + next) % 3], &url)
                     });
-                    let response = response.unwrap_or_else(|| panic!("no node answers for {}", paths[n]));
+                    let response = response.unwrap_or_else(|| panic!("no node responded for {}", paths[n]));
                     assert!(
                         response.status == 200 && response.complete && response.body == body(n),
                         "{n}: {}",
@@ -383,8 +383,8 @@ fn blocked_udp_leaves_each_node_serving_alone_without_delay() {
         );
         assert_eq!(live_node_count(node), 1);
     }
-    assert_eq!(origin.requests(RPM_PATH).len(), 2, "each by itself");
-    assert_eq!(site[1].log().matches("responds over TCP but not over UDP").count(), 1, "said once");
+    assert_eq!(origin.requests(RPM_PATH).len(), 2, "each node downloads separately");
+    assert_eq!(site[1].log().matches("responds over TCP but not over UDP").count(), 1, "the warning is logged once");
     let examined = site[1].command(&["doctor"]).output().unwrap();
     let output = String::from_utf8_lossy(&examined.stdout).into_owned();
     assert!(output.contains(&format!("{}:3142 responds over TCP but not over UDP", lan.host(0).address())), "{output}");

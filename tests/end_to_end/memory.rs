@@ -24,7 +24,7 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while origin.sent("/image_1.deb") < CHUNK_COUNT * CHUNK_BYTES {
         assert_memory_bounded(&node);
-        assert!(std::time::Instant::now() < deadline, "the download waits for the client");
+        assert!(std::time::Instant::now() < deadline, "the download must not wait for the client");
         std::thread::yield_now();
     }
     let read = |node: &Node, client: &mut Connection| {
@@ -32,7 +32,7 @@ fn memory_is_flat_whatever_the_length_of_an_object() {
             assert!(client.read(CHUNK_BYTES) == piece, "piece {i}");
             assert_memory_bounded(node);
         }
-        assert!(client.read(1).is_empty(), "the end");
+        assert!(client.read(1).is_empty(), "the body has ended");
     };
     read(&node, &mut client);
     // Test a hit on a newly cached object, and then a hit that needs verification after a restart.

@@ -87,5 +87,5 @@ fn repository_without_a_mirror_list_is_reported() {
     let text = String::from_utf8(refused.body).unwrap();
     assert_eq!(refused.status, 502, "{text}");
     assert!(text.contains("[repos.lab]") && text.contains("more than 1048576 bytes"), "{text}");
-    assert!(lists.sent(METALINK_PATH) < 16 << 20, "it is read to its end");
+    assert!(lists.sent(METALINK_PATH) < 16 << 20, "the oversized list must not be read to its end");
 }

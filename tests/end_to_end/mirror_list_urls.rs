@@ -125,7 +125,7 @@ fn dnf_downloads_through_a_metalink() {
         run_command(&mut dnf_install(line, dir.path()));
         assert!(dnf_has(dir.path()) == package, "{line}");
     }
-    assert_eq!(one.sent(".rpm") + two.sent(".rpm"), package.len(), "it is one object");
+    assert_eq!(one.sent(".rpm") + two.sent(".rpm"), package.len(), "the mirrors share one object");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn packages_are_shared_with_a_mirror_whose_metadata_was_never_requested() {
         }
         assert!(mirrors.iter().all(|mirror| node.get(&mirror.url(rpm)).body == package), "{order:?}");
         let sent: usize = mirrors.iter().map(|mirror| mirror.sent(".rpm")).sum();
-        assert_eq!(sent, package.len(), "it is one object: {order:?}");
+        assert_eq!(sent, package.len(), "the mirrors share one object: {order:?}");
     }
 }
 

@@ -43,7 +43,7 @@ fn metrics(node: &Node) -> Vec<u8> {
 fn metrics_are_in_valid_prometheus_format() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
-    assert_eq!(promtool(&["check", "metrics"], &metrics(&node)), "", "of a node that has done nothing");
+    assert_eq!(promtool(&["check", "metrics"], &metrics(&node)), "", "the metrics of an idle node");
     origin.put("/p_1.deb", Page::new(vec![7; 1000]));
     node.get(&origin.url("/p_1.deb"));
     node.get(&origin.url("/p_1.deb"));

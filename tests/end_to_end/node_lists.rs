@@ -166,8 +166,8 @@ fn setup_distributes_clients_among_the_nodes() {
     assert_eq!(given.len(), 8);
     assert!(given.iter().all(|nodes| nodes.len() == 2 && nodes.contains(&own)), "{given:?}");
     let first = given.iter().filter(|nodes| nodes[0] == own).count();
-    assert!((3..=5).contains(&first), "as many for each: {given:?}");
-    assert_eq!(set_up_with(&lan), given, "each keeps its own");
+    assert!((3..=5).contains(&first), "clients are spread evenly: {given:?}");
+    assert_eq!(set_up_with(&lan), given, "each client keeps its nodes");
     // A machine that runs a node uses its own node.
     for (host, url) in [(0, "http://localhost:3142"), (0, "http://10.77.0.2:3142"), (1, "http://10.77.0.1:3142")] {
         let script = run_command(lan.run_in(host, "curl").args(["-sSf", &format!("{url}/-/setup")]));

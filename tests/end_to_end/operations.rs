@@ -60,17 +60,17 @@ fn shutdown_closes_a_pipelined_connection_between_responses() {
     let mut warm = Connection::open(&node.address());
     for _ in 0..2 {
         warm.send(&get);
-        assert_eq!(warm.read_response(false).expect("an answer").body, body);
+        assert_eq!(warm.read_response(false).expect("a response").body, body);
     }
     let mut idle = Connection::open(&node.address());
     idle.send(&get);
-    assert_eq!(idle.read_response(false).expect("an answer").body, body);
+    assert_eq!(idle.read_response(false).expect("a response").body, body);
     let mut row = Connection::open(&node.address());
     row.send(&get.repeat(ROW));
-    assert_eq!(row.read_head().expect("an answer").0, 200);
+    assert_eq!(row.read_head().expect("a response").0, 200);
     node.signal("-TERM");
     node.wait_for_log("stopping");
-    assert!(idle.read_response(false).is_none(), "it is closed, and nothing more is said");
+    assert!(idle.read_response(false).is_none(), "the idle connection is closed without further data");
     assert!(row.read(body.len()) == body);
     let mut responses = 1;
     while let Some(response) = row.read_response(false) {
@@ -90,7 +90,7 @@ fn shutdown_serves_a_client_that_has_just_connected() {
     node.signal("-TERM");
     node.wait_for_log("stopping");
     early.send("GET /-/health HTTP/1.1\r\nHost: lab1\r\n\r\n");
-    assert_eq!(early.read_response(false).expect("an answer").status, 200);
+    assert_eq!(early.read_response(false).expect("a response").status, 200);
     assert_eq!(node.wait_for_exit(), Some(0), "{}", node.log());
 }
 
@@ -105,7 +105,7 @@ fn a_second_signal_stops_at_once_and_nothing_is_lost() {
     node.wait_for_log("stopping");
     node.signal("-TERM");
     let rest = connection.read(length - part.len());
-    assert!(part.len() + rest.len() < length, "cut, and seen to be");
+    assert!(part.len() + rest.len() < length, "the response is visibly truncated");
     assert_eq!(node.wait_for_exit(), Some(0), "{}", node.log());
     origin.put("/p_1.deb", Page::new(body.clone()));
     node.run();
@@ -122,7 +122,7 @@ fn service_manager_receives_notifications() {
     socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let next = || {
         let mut message = [0; 4096];
-        let len = socket.recv(&mut message).expect("a message in time");
+        let len = socket.recv(&mut message).expect("the notification arrives in time");
         String::from_utf8(message[..len].to_vec()).unwrap()
     };
     let mut node = Node::new(free_port(), &[], "")
@@ -231,7 +231,7 @@ fn failed_node_is_reported_missing_but_a_departed_node_is_not() {
     };
     nodes[0].wait_for(|| names(&nodes[0]) == ["lab3"]);
     let shown = output_of(&nodes[0], &["nodes"]);
-    let line = shown.lines().find(|line| line.starts_with("lab3")).expect("a line for the dead");
+    let line = shown.lines().find(|line| line.starts_with("lab3")).expect("the dead node is listed");
     assert!(line.contains("gone for") && !shown.contains("lab2"), "{shown}");
     assert!(
         output_of(&nodes[0], &["status"]).contains("GONE        lab3 for"),

@@ -128,7 +128,7 @@ fn libostree_fails_over_at_once_when_upstream_is_down() {
         let asked = Instant::now();
         let refused = world.node.request("GET", &target, "x", &agent);
         assert_eq!((refused.status, refused.body.len()), (404, 0), "{path}");
-        assert!(asked.elapsed() < Duration::from_secs(30), "no patience is lost");
+        assert!(asked.elapsed() < Duration::from_secs(30), "the node fails before the client times out");
     }
 }
 

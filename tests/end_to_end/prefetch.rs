@@ -355,7 +355,7 @@ fn prefetcher_resumes_after_a_restart() {
     again.run();
     wait_for_prefetcher(&again, 1);
     let seen = origin.requests(&pool_path("vlc", 1));
-    assert!(seen.len() == 2 && seen[1].headers.contains_key("range"), "nothing comes twice");
+    assert!(seen.len() == 2 && seen[1].headers.contains_key("range"), "the download is resumed");
     assert_eq!(get(&again, &origin, "vlc", 1), package("vlc", 1, "", size).body);
 }
 
@@ -458,7 +458,7 @@ fn superseded_packages_are_evicted_first() {
 
     get(&node, &origin, "hot", 5);
     node.wait_for(|| said("hot", 1)["stored"].is_null());
-    assert!(!said("cold", 1)["stored"].is_null(), "it is still current, though nobody asks for it");
+    assert!(!said("cold", 1)["stored"].is_null(), "a current package stays, although it is not requested");
     let metrics = node.request("GET", "/-/metrics", &node.address(), &[]).body;
     let metrics = String::from_utf8(metrics).unwrap();
     assert!(

@@ -36,7 +36,7 @@ fn put(origin: &Origin, numbers: Range<usize>, failure: &Misbehaviour) {
     }
 }
 
-/// Returns requests to the node as a proxy.
+/// Returns a pipeline of proxy requests, one for each package number.
 fn get_requests(origin: &Origin, numbers: Range<usize>) -> String {
     let get = |number| format!("GET {} HTTP/1.1\r\nHost: {}\r\n\r\n", origin.url(&path(number)), origin.address());
     numbers.map(get).collect()

@@ -101,7 +101,7 @@ impl Site {
             let install = || apt_get("http://192.0.2.80", "DIRECT", dir.path());
             assert!(self.lan.host(0).within(install) == package);
         }
-        assert_eq!(self.origin.sent("imirror-hello_1.0_all.deb"), package.len(), "once over the uplink");
+        assert_eq!(self.origin.sent("imirror-hello_1.0_all.deb"), package.len(), "the package is downloaded once");
     }
 
     /// Checks requests that are sent directly to the node's address and port.
@@ -123,7 +123,7 @@ fn traffic_redirected_by_a_router_is_served() {
     let site = Site::behind(&router());
     site.serves_packages_and_forwards_the_rest();
     site.serves_own_pages();
-    assert_eq!(site.origin.requests("/-/health").len(), 1, "a host is asked once whether it is a node");
+    assert_eq!(site.origin.requests("/-/health").len(), 1, "a host is probed only once");
 
     // Cached files are served even if the server is down and cannot be probed.
     let mut site = site;
@@ -139,7 +139,7 @@ fn traffic_intercepted_by_a_gateway_node_is_served() {
     site.serves_packages_and_forwards_the_rest();
     site.serves_own_pages();
     assert_eq!(site.get("[2001:db8::80]", "/index.html").body, b"a page");
-    assert!(site.origin.requests("/-/health").is_empty(), "the kernel knows whom they have asked");
+    assert!(site.origin.requests("/-/health").is_empty(), "the original destination makes a probe unnecessary");
     let response = site.get("192.0.2.80", "/");
     assert!(response.header("via").is_some_and(|via| via.contains("lab1 (imirror)")));
     // A forged `Host` header must not reach services on the node's loopback interface.

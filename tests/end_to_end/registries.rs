@@ -47,7 +47,7 @@ fn get(node: &Node, registry: &Registry, rest: &str) -> Response {
 }
 
 fn reason(response: &Response) -> String {
-    let text: serde_json::Value = serde_json::from_slice(&response.body).expect("an error in the form of registries");
+    let text: serde_json::Value = serde_json::from_slice(&response.body).expect("the body is a registry error");
     text["errors"][0]["message"].as_str().unwrap().to_owned()
 }
 
@@ -73,7 +73,9 @@ fn same_digest_is_one_object_everywhere() {
     assert_eq!((one.sent(&digest), other.sent(&digest)), (layer.len(), 0));
 
     // The token is sent to the registry but not to the redirect target.
-    let [.., asked, sent] = &one.requests("GET", &digest)[..] else { panic!("one way to the blob") };
+    let [.., asked, sent] = &one.requests("GET", &digest)[..] else {
+        panic!("expected a blob request and its redirect")
+    };
     assert!(asked.headers.contains_key("authorization") && !sent.headers.contains_key("authorization"));
 
     for tag in ["1", &manifest] {
@@ -88,7 +90,7 @@ fn same_digest_is_one_object_everywhere() {
         assert_eq!(ask("POST", &path).status, 405);
     }
     assert_eq!(one.requests("GET", "/manifests/").len(), 1, "a tag is looked up by HEAD");
-    assert_eq!(one.requests("GET", "/token").len(), 1, "a token is kept");
+    assert_eq!(one.requests("GET", "/token").len(), 1, "the token is reused");
 
     // Private images are not cached. A client with an account pulls them directly from the registry.
     let [manifest, digest] = one.push("lab/secret:1", content(2, 1000));
@@ -120,7 +122,7 @@ fn tag_resolves_to_its_current_or_last_known_digest() {
     assert_eq!(digest_of(&node, "other"), Err(404));
     node.stop();
     node.run();
-    assert_eq!(digest_of(&node, "latest"), last, "also after a restart");
+    assert_eq!(digest_of(&node, "latest"), last, "the tag is remembered after a restart");
 }
 
 #[test]
@@ -133,7 +135,7 @@ fn interrupted_layer_resumes_from_another_address() {
     let node = world.node(&[&registry]);
     let got = get(&node, &registry, &format!("lab/a/blobs/{digest}"));
     assert!(got.body == layer && got.complete);
-    assert_eq!(registry.sent(&digest), layer.len(), "nothing comes twice");
+    assert_eq!(registry.sent(&digest), layer.len(), "no byte is downloaded twice");
 }
 
 #[test]
@@ -196,9 +198,9 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
     for node in [&nodes[1], &nodes[0]] {
         assert_eq!(get(node, &registry, "lab/unknown/manifests/1").status, 404);
         let last = get(node, &registry, "lab/known/manifests/1");
-        assert_eq!(last.header("docker-content-digest"), Some(&*known), "what the site has is there");
+        assert_eq!(last.header("docker-content-digest"), Some(&*known), "the cached tag is still served");
     }
-    assert_eq!(asked(), progress, "nobody asks again");
+    assert_eq!(asked(), progress, "no node contacts the rate-limited registry");
     for node in &nodes {
         let health = node.request("GET", "/-/api/health", &node.address(), &[]).body;
         let health = String::from_utf8_lossy(&health);
@@ -332,7 +334,7 @@ fn tls_handshake_on_the_plain_port_is_refused_at_once() {
     let node = Node::start(&[], "");
     let mut connection = Connection::over(TcpStream::connect(node.address()).unwrap());
     connection.send("\u{16}\u{3}\u{1}\u{1}\u{0}\u{1}");
-    assert!(connection.read(1_000_000).starts_with(b"HTTP/1.1 400"), "an answer, and the end of the connection");
+    assert!(connection.read(1_000_000).starts_with(b"HTTP/1.1 400"), "the node responds and closes the connection");
 }
 
 /// Returns an image layer: an archive that contains one file.

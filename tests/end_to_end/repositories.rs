@@ -136,8 +136,8 @@ fn package_fetched_before_its_metadata_is_found_too() {
     let node = Node::start(&[one.address(), two.address()], "");
     assert!(get(&node, &one, "hello").body == body);
     fetch_metadata(&node, &one);
-    assert!(get(&node, &one, "hello").body == body, "it has been compared");
-    assert_eq!(one.requests(&pool_path("hello")).len(), 1, "without asking upstream");
+    assert!(get(&node, &one, "hello").body == body, "the cached package matches the metadata");
+    assert_eq!(one.requests(&pool_path("hello")).len(), 1, "the comparison needs no upstream request");
     fetch_metadata(&node, &two);
     assert!(get(&node, &two, "hello").body == body);
     assert_eq!(two.sent(".deb"), 0);
@@ -164,7 +164,7 @@ fn cached_package_that_contradicts_the_metadata_is_fetched_again() {
     publish(&origin, 1, &[("hello", &right)]);
     origin.put(&pool_path("hello"), Page::new(wrong.clone()));
     let node = Node::start(&[origin.address()], "");
-    assert!(get(&node, &origin, "hello").body == wrong, "nothing is known of it yet");
+    assert!(get(&node, &origin, "hello").body == wrong, "the node has no checksum for the package yet");
     fetch_metadata(&node, &origin);
     origin.put(&pool_path("hello"), Page::new(right.clone()));
     assert!(get(&node, &origin, "hello").body == right);
@@ -345,7 +345,7 @@ fn wrong_bytes_of_a_small_package_reach_no_client() {
     let response = get(&node, &bad, "small");
     assert_eq!((response.status, response.body == small), (200, true));
     let health = node.request("GET", "/-/api/health", &node.address(), &[]);
-    assert!(String::from_utf8_lossy(&health.body).contains(bad.address()), "it is reported");
+    assert!(String::from_utf8_lossy(&health.body).contains(bad.address()), "the bad mirror is reported");
 }
 
 #[test]
@@ -358,7 +358,7 @@ fn listed_files_are_fetched_from_the_mirror_that_has_them() {
     lagging.remove(&pool_path("hello"));
     let node = Node::start(&[lagging.address(), other.address()], "");
     fetch_metadata(&node, &lagging);
-    assert_eq!(get(&node, &lagging, "hello").status, 404, "nobody else is known to have it");
+    assert_eq!(get(&node, &lagging, "hello").status, 404, "no other mirror is known");
     fetch_metadata(&node, &other);
     let response = get(&node, &lagging, "hello");
     assert_eq!((response.status, response.body == body), (200, true));
@@ -383,7 +383,7 @@ fn mirror_named_by_the_client_is_authoritative() {
     }
     named.remove(&pool_path("hello"));
     other.set_down(true);
-    assert_eq!(get(&node, &named, "hello").status, 404, "the client knows what to do then");
+    assert_eq!(get(&node, &named, "hello").status, 404, "the client gets the 404 and can try its next mirror");
 }
 
 #[test]
@@ -404,7 +404,6 @@ fn malformed_metadata_passes_through_unchanged() {
     assert_eq!(node.get_with(&origin.url(RELEASE_PATH), &["Cache-Control: max-age=0"]).body, content(1, 100_000));
 }
 
-/// Uses two mirrors of one repository, with one client for each.
 #[test]
 fn uncacheable_metadata_invalidates_earlier_expected_checksums() {
     let origin = Origin::start();
@@ -435,6 +434,7 @@ fn metadata_overrides_a_checksum_in_a_file_name() {
     assert!(node.get(&origin.url(&format!("/r/{path}"))).body == list);
 }
 
+/// Uses two mirrors of one repository, with one client for each.
 fn by_two_mirrors(tree: &Path, package: &Path, suffix: &str, client: impl Fn(&Node, &Origin, &Path) -> Vec<u8>) {
     let (one, two) = (Origin::start(), Origin::start());
     one.put_tree(tree);
@@ -504,7 +504,7 @@ fn packages_above_a_configured_repository_are_served() {
     let get = |path: &str| request(&node.address(), "GET", path, &node.address(), &[]);
     // Clients normalise `/lab/../../pool/a-1-1.x86_64.rpm` to this path.
     let path = "/pool/a-1-1.x86_64.rpm";
-    assert_eq!(get(path).status, 400, "nobody knows which repository that is about");
+    assert_eq!(get(path).status, 400, "no known repository lists this path yet");
     assert_eq!(get("/lab/repodata/repomd.xml").status, 200);
     node.wait_for(|| get(path).status == 200);
     for _ in 0..3 {
@@ -537,7 +537,7 @@ fn packages_above_their_repository_are_identified_by_its_index() {
     let lookup = |url: String| {
         let output = node.command(&["lookup", &url, "--json"]).output().unwrap().stdout;
         let output: serde_json::Value = serde_json::from_slice(&output).unwrap();
-        output["stored"]["stored_at"].as_str().expect("it is here").to_owned()
+        output["stored"]["stored_at"].as_str().expect("the package is cached").to_owned()
     };
     let stored_at = lookup(one.url("/yum/pool/ab/a-1-1.x86_64.rpm"));
     assert!(lookup(two.url("/x/yum/pool/ab/a-1-1.x86_64.rpm")) <= stored_at);
@@ -629,7 +629,7 @@ fn wrong_package_index_does_not_corrupt_the_cache() {
         let response = connection.read_response(false).unwrap();
         assert!(
             response.complete && response.body == *origin.page(&path).body,
-            "{path}: what a client gets without the node"
+            "{path}: the client gets upstream's content"
         );
     }
     let response = get(&node, &origin, "hello");

@@ -247,7 +247,7 @@ fn client(is_over: &AtomicBool, progress: &Progress, once: impl Fn() -> Vec<(Str
             assert_eq!(sha256(&bytes), sha256(&body(package, number)), "{name}");
             generations.insert(number);
         }
-        assert_eq!(generations.len(), 1, "packages of one generation: {generations:?}");
+        assert_eq!(generations.len(), 1, "the packages come from several generations: {generations:?}");
         progress.latest.fetch_max(*generations.last().unwrap(), Ordering::SeqCst);
         got.extend(generations);
         progress.different.store(got.iter().collect::<BTreeSet<_>>().len(), Ordering::SeqCst);
@@ -307,7 +307,7 @@ fn hammer(
         clients.into_iter().map(|client| client.join().unwrap()).collect()
     });
     for generations in &seen {
-        assert!(generations.is_sorted(), "nobody goes back: {seen:?}");
+        assert!(generations.is_sorted(), "a client got an older generation after a newer one: {seen:?}");
     }
 }
 

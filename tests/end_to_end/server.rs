@@ -59,7 +59,7 @@ fn fast_path_response_matches_the_normal_response() {
         let target = format!("/{}{path}", origin.address());
         let ask = |connection: &mut Connection, headers: &str| {
             connection.send(&format!("GET {target} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n", node.address()));
-            let mut response = connection.read_response(false).expect("an answer");
+            let mut response = connection.read_response(false).expect("a response");
             assert!(response.status == 200 && response.complete && response.body == body);
             // These headers can differ between responses.
             response.headers.retain(|(name, _)| name != "date" && name != "age");
@@ -157,7 +157,7 @@ fn node_serves_its_own_endpoints_and_checks_the_host_name() {
     assert!(String::from_utf8(page("/-/metrics", &address).body).unwrap().contains("imirror_"));
     assert!(String::from_utf8(page("/-/", &address).body).unwrap().contains("href=/-/clients"));
     assert!(String::from_utf8(page("/-/clients", &address).body).unwrap().contains(&address));
-    assert_eq!(page("/-/health", "lab1.example.org:3142").body, b"ok\n", "whatever name leads here");
+    assert_eq!(page("/-/health", "lab1.example.org:3142").body, b"ok\n", "the health check accepts any host name");
     // A web page that uses DNS rebinding must not be able to read the status.
     let elsewhere = page("/-/api/status", "evil.example.org");
     assert_eq!(elsewhere.status, 307);

@@ -158,7 +158,7 @@ fn check_setup_command(files: &[(&'static str, &str)]) {
     costs(&second, 0, "it is back");
     node.stop();
     second.sh("/usr/local/sbin/imirror-setup --undo");
-    assert_eq!(second.configuration(), before, "to the byte, without any node");
+    assert_eq!(second.configuration(), before, "--undo restores the configuration exactly, without a node");
     costs(&second, 1, "by itself again");
 }
 

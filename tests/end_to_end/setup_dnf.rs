@@ -145,13 +145,13 @@ fn cached_metadata_is_usable_with_and_without_the_node() {
         let mut site = Site::new(system);
         assert!(!site.bypasses_node_again(""));
         site.node.stop();
-        assert!(!site.bypasses_node("repoquery"), "it came by the node");
+        assert!(!site.bypasses_node("repoquery"), "the metadata came through the node");
         assert!(site.bypasses_node_again(""));
         site.node.run();
         let lists = || site.origin.sent("-primary.xml.gz");
         let before = lists();
         assert!(!site.bypasses_node("repoquery"));
-        assert_eq!(lists(), before, "it came without");
+        assert_eq!(lists(), before, "the metadata bypassed the node");
     }
 }
 

@@ -161,11 +161,11 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
         !site.client.path("/run/imirror-client/dnf/repos.d/etc/yum.repos.d/new.repo").exists()
     });
     site.node.stop();
-    assert!(site.refresh_bypasses_node("one", "one"), "the node has gone meanwhile");
+    assert!(site.refresh_bypasses_node("one", "one"), "the node has stopped in the meantime");
     site.client.shell("systemctl stop packagekit");
     assert!(
         !site.within("packagekit", "cat /etc/dnf/dnf.conf").contains("reposdir"),
-        "without a node it has the files"
+        "without a node, the service sees the real files"
     );
     assert!(site.client.shell("ls -A /etc/yum.repos.d") == "lab.repo\n");
 }
@@ -290,7 +290,7 @@ fn dnf5_and_its_services_use_the_node_without_the_plugin() {
     let service = "systemctl start dnf5-makecache";
     assert!(!goes_past(&site, "one", "/usr/local/bin/dnf5 makecache"));
     assert!(!goes_past(&site, "one", service));
-    assert!(goes_past(&site, "one", "/usr/bin/dnf5 makecache"), "nobody else sees the overrides");
+    assert!(goes_past(&site, "one", "/usr/bin/dnf5 makecache"), "other processes do not see the overrides");
     site.client.shell(&format!("sed -i s,/one,/two, {LAB_REPO}"));
     assert!(!goes_past(&site, "two", service));
     site.node.stop();

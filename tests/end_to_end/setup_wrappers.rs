@@ -152,7 +152,7 @@ fn zypper_uses_the_node_and_falls_back_when_it_dies() {
             let output = zypper_downloads(&client, "");
             assert!(output.contains(&lab.digest()), "{output}");
         }
-        assert_eq!(lab.fetched(), (0, 1), "twice by the node, which fetched it once");
+        assert_eq!(lab.fetched(), (0, 1), "two downloads through the node, one from upstream");
         // zypper falls back to upstream within the same run, without restarting the transaction.
         ask_instead(&client, dying_node(&lab, ".rpm"));
         let output = zypper_downloads(&client, "");
@@ -167,7 +167,7 @@ fn zypper_keeps_https_for_unsigned_content() {
         let lab = Lab::of(system, signed_rpm_repository);
         let (client, _) = lab.client("zypper", &[ZYPPER_REPO]);
         zypper_downloads(&client, "--no-gpg-checks");
-        assert_eq!(lab.fetched(), (1, 0), "asked to check nothing");
+        assert_eq!(lab.fetched(), (1, 0), "signature checks are disabled");
         for (number, setting) in ["gpgcheck=0", "gpgcheck=1\npkg_gpgcheck=no"].into_iter().enumerate() {
             client.sh(&format!("printf '%b\\n' '{}' >>/etc/zypp/repos.d/lab.repo", setting.replace('\n', "\\n")));
             zypper_downloads(&client, "");
@@ -223,7 +223,7 @@ fn zypper_with_another_root_uses_the_node_and_leaves_no_files() {
         assert!(output.contains(&lab.digest()), "{output}");
         assert_eq!(client.sh("ls /tmp/snapshot/run"), "zypp.pid\n");
     }
-    assert_eq!(lab.fetched(), (0, 1), "twice by the node");
+    assert_eq!(lab.fetched(), (0, 1), "two downloads through the node");
     let status = client.sh(&format!("{ZYPPER} --root /tmp/snapshot install nosuch >/dev/null 2>&1 || echo $?"));
     assert_eq!(status, "104\n");
 }
@@ -363,7 +363,7 @@ fn pacman_uses_the_node_and_falls_back_when_it_dies() {
             let output = client.sh(download);
             assert!(output.contains(&lab.digest()), "{output}");
         }
-        assert_eq!(lab.fetched(), (0, 1), "three times by the node, which fetched it once");
+        assert_eq!(lab.fetched(), (0, 1), "three downloads through the node, one from upstream");
         ask_instead(&client, dying_node(&lab, ".pkg.tar.gz"));
         assert!(client.sh(PACMAN).contains(&lab.digest()));
         assert_eq!(lab.fetched(), (1, 1));
@@ -487,9 +487,9 @@ fn apk_finds_files_downloaded_through_the_node() {
     client.sh("apk update; apk add second; apk add --allow-untrusted first");
     assert_eq!(lab.fetched(), (0, 1));
     let direct = |path: &str| lab.origin.requests(path).iter().filter(|seen| !seen.headers.contains_key("via")).count();
-    assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 1, "nothing but HTTPS would protect it");
+    assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 1, "only HTTPS protects the package");
     client.sh("apk del first; printf '# For all runs\\nallow-untrusted' >/etc/apk/config; apk add first");
-    assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 2, "the same by apk 3's file of options");
+    assert_eq!(direct("/v3.20/main/x86_64/first-1.0-r0.apk"), 2, "the same setting in apk 3's options file");
     // Programs that read apk's cache directly must work without the wrapper.
     let output = client.sh("/usr/sbin/apk search nosuch; ls /var/cache/apk");
     assert!(!output.contains("WARNING") && output.lines().count() == 1, "{output}");

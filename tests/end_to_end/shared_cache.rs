@@ -336,7 +336,7 @@ fn package_changed_through_the_node_is_requested_again() {
         origin.put(path, page("old", FRESH));
         node.get(&url);
         origin.put(path, page("new", FRESH));
-        assert_eq!(body_text(&node.get(&url)), "old", "it does not change of itself");
+        assert_eq!(body_text(&node.get(&url)), "old", "the cached response is still fresh");
         assert_eq!(send(&node, "PUT", &url, &["Content-Length: 3\r\n\r\nnew"]).status, 201);
         assert_eq!(body_text(&node.get(&url)), "new", "{settings:?}");
     }
@@ -362,7 +362,7 @@ fn response_overtaken_by_a_change_is_not_stored() {
         } else {
             first.read(old.len())
         };
-        assert!(got == old, "who had asked before gets the old version whole: {} bytes", got.len());
+        assert!(got == old, "an earlier client gets the complete old version: {} bytes", got.len());
         for _ in 0..2 {
             assert!(node.get(&url).body == new);
         }
@@ -444,7 +444,7 @@ fn hop_by_hop_headers_are_not_forwarded() {
     for _ in 0..2 {
         let response = node.get_with(&url, &["Connection: X-Mine", "X-Mine: 1", "Accept-Language: de"]);
         assert_eq!((response.header("x-hop"), response.header("keep-alive")), (None, None));
-        assert_eq!(response.header("vary"), Some("Accept-Language"), "what makes it less reusable stays");
+        assert_eq!(response.header("vary"), Some("Accept-Language"), "Vary is preserved");
     }
     assert_eq!(origin.requests(PAGE_PATH).len(), 1);
     assert!(!origin.requests(PAGE_PATH)[0].headers.contains_key("x-mine"));
@@ -467,7 +467,11 @@ fn credentials_are_not_shared() {
     // A response to an anonymous request is shared, but not directly with clients that send credentials.
     assert_eq!((count("/a", &[]), count("/a", &cookie)), (1, 0));
     let before = origin.sent("/a");
-    assert_eq!((count("/a", &login), origin.sent("/a")), (2, before), "it is asked whether it is theirs, too");
+    assert_eq!(
+        (count("/a", &login), origin.sent("/a")),
+        (2, before),
+        "the response is revalidated with the client's credentials"
+    );
     origin.put("/public", page("p", "Cache-Control: public, max-age=600"));
     assert_eq!((count("/public", &login), count("/public", &cookie), count("/public", &[])), (1, 0, 0));
     assert_eq!(origin.requests("/public")[0].headers["authorization"], "Basic eDp5");
@@ -479,7 +483,11 @@ fn unkeyed_headers_cannot_poison_the_cache() {
     origin.put(PAGE_PATH, page("made for evil.example.org", FRESH));
     let url = origin.url(PAGE_PATH);
     node.get_with(&url, &["X-Forwarded-Host: evil.example.org"]);
-    assert_eq!(origin.requests(PAGE_PATH)[0].headers["x-forwarded-host"], "evil.example.org", "it is passed on");
+    assert_eq!(
+        origin.requests(PAGE_PATH)[0].headers["x-forwarded-host"],
+        "evil.example.org",
+        "the header is forwarded"
+    );
     origin.put(PAGE_PATH, page("right", FRESH));
     assert_eq!(body_text(&node.get(&url)), "right");
     assert_eq!(body_text(&node.get_with(&url, &["X-Forwarded-Host: evil.example.org"])), "right");

@@ -8,7 +8,8 @@ use imirror_tests::{content, sha256};
 
 use super::site::site_at;
 
-/// Requests a file from a server with this trouble, and then the same content from a healthy server at the last node.
+/// Requests a file from a server that has `failure`, and then the same content from a healthy server through the last
+/// node.
 fn assert_healthy_server_delivers(failure: Misbehaviour, nodes: usize) {
     let (failing, healthy, body) = (Origin::start(), Origin::start(), content(1, 500_000));
     let site = site_at(nodes, &[failing.address(), healthy.address()]);

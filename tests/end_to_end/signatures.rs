@@ -64,7 +64,7 @@ fn inline_signed_metadata_is_served_only_if_it_verifies() {
     for bad in [signed(3, &stranger), more, tampered(signed(3, &key)), release(3).into_bytes()] {
         put(&origin, IN_RELEASE, 3, bad);
         let response = get(&node, &origin, IN_RELEASE);
-        assert_eq!((response.status, &response.body), (200, &good.body), "the last good one stays");
+        assert_eq!((response.status, &response.body), (200, &good.body), "the last valid version is served");
     }
     let errors = node.request("GET", "/-/api/health", &node.address(), &[]).body;
     assert!(String::from_utf8(errors).unwrap().contains("signature"), "the mirror is reported");
@@ -90,7 +90,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
     let doctor = || {
         let examined = node.doctor();
         let output = String::from_utf8_lossy(&examined.stdout).into_owned();
-        output.lines().find(|line| line.contains("keyring")).expect("a line on the keyring").to_owned()
+        output.lines().find(|line| line.contains("keyring")).expect("doctor reports on the keyring").to_owned()
     };
     assert!(doctor().contains("neither gpgv nor sqv is installed"));
     for (day, program) in [(2, "gpgv"), (4, "sqv")] {
@@ -103,7 +103,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
         assert_eq!((good.status, &good.body), (200, &published(&origin, IN_RELEASE)), "{program}");
         for bad in [stranger.clear_sign(&release(day + 1)), tampered(key.clear_sign(&text))] {
             put(&origin, IN_RELEASE, day + 1, bad);
-            assert_eq!(get(&node, &origin, IN_RELEASE).body, good.body, "{program}: the last good one stays");
+            assert_eq!(get(&node, &origin, IN_RELEASE).body, good.body, "{program}: the last valid version is served");
         }
         std::fs::remove_file(tools.path().join(program)).unwrap();
     }
@@ -151,7 +151,11 @@ fn metadata_is_verified_against_its_detached_signature() {
         assert_eq!([path, &beside].map(|path| get(&node, &origin, path).body), first);
         put(&origin, path, 3, body(3));
         origin.remove(&beside);
-        assert_eq!([path, &beside].map(|path| get(&node, &origin, path).body), first, "there is none");
+        assert_eq!(
+            [path, &beside].map(|path| get(&node, &origin, path).body),
+            first,
+            "metadata without a signature is rejected"
+        );
         // A cached signature is still trusted after a restart.
         node.stop();
         node.run();
@@ -194,7 +198,7 @@ fn client_gets_the_signature_that_matches_its_metadata() {
     publish(2);
     assert_eq!(ask(&mut clients[1], REPOMD_PATH), root(2).into_bytes());
     assert_eq!(ask(&mut clients[1], &beside), published(&origin, &beside));
-    assert_eq!(ask(&mut clients[0], &beside), signature, "this one has the first root");
+    assert_eq!(ask(&mut clients[0], &beside), signature, "this client has the first version");
 }
 
 #[test]
@@ -211,7 +215,7 @@ fn signature_published_after_its_metadata_is_fetched() {
     let published = || [RELEASE_PATH, &beside].map(|path| published(&origin, path));
     assert_eq!(both(), published());
     put(&origin, RELEASE_PATH, 2, release(2));
-    assert_eq!(both(), published(), "what upstream has in between");
+    assert_eq!(both(), published(), "upstream's intermediate state is served");
     put(&origin, &beside, 3, "of 2");
     assert_eq!(both(), published());
     put(&origin, &beside, 4, "of 2, by another key");
@@ -221,12 +225,12 @@ fn signature_published_after_its_metadata_is_fetched() {
     origin.put(&beside, Page::new(b"<html>busy".to_vec()).with_header("Content-Type: text/html"));
     both();
     put(&origin, &beside, 5, "of 5");
-    assert_eq!(both(), published(), "a web page is no signature");
+    assert_eq!(both(), published(), "a web page is not a valid signature");
     let purged = node.command(&["purge", &origin.url(&beside)]).output().unwrap();
     assert!(purged.status.success());
     let asked = origin.requests(&beside).len();
     assert_eq!(both(), published());
-    assert_eq!(origin.requests(&beside).len(), asked + 1, "it has been forgotten under all its names");
+    assert_eq!(origin.requests(&beside).len(), asked + 1, "the purge removed all keys of the signature");
 }
 
 #[test]
@@ -257,7 +261,7 @@ fn partial_signature_is_not_served_to_other_clients() {
     // The signature is served without a `Content-Length`.
     put(&origin, RELEASE_PATH, 2, release(2));
     origin.put(&beside, Page::new(b"signature".to_vec()).with_misbehaviour(Misbehaviour::NoLength));
-    assert_eq!(both(), [release(2).into_bytes(), b"signature".to_vec()], "what a client gets without the node");
+    assert_eq!(both(), [release(2).into_bytes(), b"signature".to_vec()], "the client gets upstream's content");
     origin.set_down(true);
     let response = get(&node, &origin, &beside);
     assert_ne!((response.status, response.body), (200, b"signature".to_vec()));

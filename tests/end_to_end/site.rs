@@ -174,7 +174,7 @@ fn package_cached_on_a_peer_causes_no_upstream_download() {
     assert!(status.starts_with("lab1; hit, lab2; fwd=uri-miss"), "{status}");
     let range = site[2].get_with(&url, &["Range: bytes=2000000-2000999"]);
     assert!(range.status == 206 && range.body == body[2_000_000..2_001_000]);
-    assert_eq!(origin.requests(RPM_PATH).len(), 1, "upstream was asked once");
+    assert_eq!(origin.requests(RPM_PATH).len(), 1, "upstream received one request");
     assert_eq!(
         (traffic_counter(&site[1], "peer_hits"), traffic_counter(&site[1], "bytes_from_peers")),
         (1, body.len() as u64)
@@ -196,7 +196,7 @@ fn concurrent_requests_across_the_site_share_one_fetch() {
     let mut clients: Vec<_> = site.iter().flat_map(|node| (0..5).map(|_| open(node, &url))).collect();
     for client in &mut clients {
         assert_eq!(client.read_head().unwrap().0, 200);
-        assert!(client.read(1_000_000) == body[..1_000_000], "what has come goes on to all at once");
+        assert!(client.read(1_000_000) == body[..1_000_000], "all clients get the received bytes immediately");
     }
     origin.release();
     assert!(clients.iter_mut().all(|client| client.read(4_000_000) == body[1_000_000..]));
@@ -223,7 +223,7 @@ fn another_node_takes_over_when_the_fetching_node_dies() {
         assert!(client.read(3_000_000) == body[2_000_000..]);
     }
     let seen = origin.requests(RPM_PATH);
-    assert_eq!(seen.len(), 2, "one of the two went on, for both: {seen:?}");
+    assert_eq!(seen.len(), 2, "one node resumed the download for both: {seen:?}");
     assert!(seen[1].headers.contains_key("range") && seen[1].headers.contains_key("if-range"), "{seen:?}");
 }
 
@@ -245,7 +245,7 @@ fn a_node_that_dies_or_freezes_while_it_sends_is_replaced() {
     let whole = |client: &mut Connection| client.read(body.len() - 1_000_000) == body[1_000_000..];
     assert!(whole(&mut clients[0]) && whole(&mut clients[1]));
     let sent = origin.sent(RPM_PATH);
-    assert!(sent < body.len() * 205 / 100, "of what had come at most a twentieth was fetched again: {sent}");
+    assert!(sent < body.len() * 205 / 100, "at most 5% was downloaded again: {sent}");
     site[0].kill();
 }
 
@@ -315,7 +315,7 @@ fn a_wrong_byte_of_a_peer_reaches_no_client() {
         }
         let response = site[0].get(&url);
         assert!(response.complete && response.body == body, "{at}");
-        assert_eq!(origin.requests(RPM_PATH).len(), 1, "{at}: the rest came from upstream, in the same answer");
+        assert_eq!(origin.requests(RPM_PATH).len(), 1, "{at}: the same response continued from upstream");
         site[0].wait_for_log("a peer violated the protocol: it sent object data that does not match the digest");
         // The other node's client also gets correct bytes, whether that node detects the fault itself or is notified.
         assert!(site[1].get(&url).body == body, "{at}");
@@ -365,7 +365,7 @@ fn together_two_nodes_hold_more_than_one() {
         site[0].wait_for(|| has(0, name));
     }
     let held: Vec<&str> = all.iter().copied().filter(|name| has(0, name)).collect();
-    assert_eq!(held, [&first[..], &new].concat(), "what only this one has stays");
+    assert_eq!(held, [&first[..], &new].concat(), "objects without another copy are kept");
     // The second node now holds the last copies, so the site has ten objects although each node fits only five.
     origin.set_down(true);
     first.iter().chain(&new).for_each(|name| get(0, name));
@@ -403,7 +403,7 @@ fn head_request_for_an_object_on_a_peer_transfers_no_content() {
     assert_eq!((response.status, response.header("content-length")), (200, Some("18")), "{response:?}");
     assert_eq!(head(RPM_PATH, &[]).status, 200);
     assert_eq!(traffic_counter(&site[1], "bytes_from_peers"), 0);
-    assert!(site[1].objects().is_empty(), "nothing has been stored for it");
+    assert!(site[1].objects().is_empty(), "a HEAD request caches nothing");
 }
 
 fn purge(node: &Node, arguments: &[&str]) -> serde_json::Value {
@@ -447,7 +447,7 @@ fn purge_reaches_all_nodes_including_one_that_was_down() {
     assert!(site[1].get(&url).body == content(3, 300_000));
     site[2].wait_for(|| live_node_count(&site[2]) == 3);
     assert!(site[2].get(&url).body == content(3, 300_000));
-    assert_eq!(origin.sent(RPM_PATH), 600_000, "fetched anew, once");
+    assert_eq!(origin.sent(RPM_PATH), 600_000, "the package was downloaded again once");
     // Purge everything under a directory, on all nodes.
     let dir = origin.url("/Packages");
     let nodes = purge(&site[1], &["--repo", &dir]);
@@ -506,10 +506,10 @@ fn object_cached_during_a_drain_is_handed_over_too() {
     };
     site[1].wait_for(|| handed(2));
     origin.release();
-    assert!(client.read(300_002) == body(2)[100_000..], "a client that reads notices nothing");
+    assert!(client.read(300_002) == body(2)[100_000..], "a download in progress is not affected");
     let drained = drain.wait_with_output().unwrap();
     let output = String::from_utf8_lossy(&drained.stdout).into_owned();
-    assert!(drained.status.success() && output.contains("3 handed over"), "each counts once: {output}");
+    assert!(drained.status.success() && output.contains("3 handed over"), "each object is counted once: {output}");
     // Objects cached during the drain are handed over before the node stops.
     assert!(site[0].get(&origin.url(&path(3))).body == body(3));
     site[1].wait_for(|| handed(4));

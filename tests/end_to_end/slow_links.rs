@@ -70,11 +70,11 @@ fn control_messages_get_through_a_saturated_link() {
             assert!(site[1].get(&url).body == body);
             origin.requests(&path).len() == 1
         });
-        assert!(got.load(Ordering::Relaxed) < READERS * FILE_BYTES, "the content was still on its way");
+        assert!(got.load(Ordering::Relaxed) < READERS * FILE_BYTES, "the large transfer must still be running");
     });
     assert!(
         site.iter().all(|node| live_node_count(node) == 3 && !node.log().contains("a node has left")),
-        "nobody was taken for dead"
+        "no node was declared dead"
     );
     assert!((0..READERS).all(|n| origin.requests(&path(n)).len() == 1));
 }

@@ -25,7 +25,7 @@ impl Client {
             origin.url(path),
             origin.address()
         ));
-        self.0.read_response(false).expect("an answer")
+        self.0.read_response(false).expect("a response")
     }
 
     /// Fetches the top-level metadata. Returns the index digest that it lists and the day of its publication.
@@ -41,7 +41,7 @@ impl Client {
     /// Fetches the package index and returns the package digest that it lists.
     fn get_packages(&mut self, origin: &Origin, digest: &str) -> String {
         let list = self.get(origin, PACKAGES_PATH).body;
-        assert_eq!(sha256(&list), digest, "the list is of another generation than the root");
+        assert_eq!(sha256(&list), digest, "the index does not match the top-level metadata");
         let list = String::from_utf8(list).unwrap();
         list.lines().find_map(|line| line.strip_prefix("SHA256: ")).unwrap().to_owned()
     }
@@ -64,7 +64,7 @@ fn client_gets_the_index_that_matches_its_metadata() {
     assert_eq!(day, 2);
     assert_eq!(quick.get_packages(&origin, &newer), sha256(&second));
     assert!(quick.get(&origin, &pool_path("hello")).body == second);
-    assert_eq!(slow.get_packages(&origin, &digest), sha256(&first), "it is still there for who has begun with it");
+    assert_eq!(slow.get_packages(&origin, &digest), sha256(&first), "the old index is still served to its client");
     let (newest, _) = slow.get_release(&origin);
     assert_eq!(newest, newer);
     assert_eq!(slow.get_packages(&origin, &newest), sha256(&second));
@@ -87,7 +87,7 @@ fn response_for_one_client_is_not_a_fast_path_for_another() {
             origin.url(&pool_path("hello")),
             origin.address()
         ));
-        client.0.read_response(false).expect("an answer").body
+        client.0.read_response(false).expect("a response").body
     };
     assert!(plain(&mut slow) == first);
     publish(&origin, 2, &[("hello", &second)]);
@@ -175,14 +175,14 @@ fn client_is_tracked_on_the_generation_that_it_revalidated() {
     let mut ask = |method: &str, header: &str| {
         let request = format!("{method} {} HTTP/1.1\r\nHost: {}\r\n", origin.url(RELEASE_PATH), origin.address());
         slow.0.send(&format!("{request}{header}\r\n\r\n"));
-        slow.0.read_response(true).expect("an answer").status
+        slow.0.read_response(true).expect("a response").status
     };
     // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
     assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
     publish(&origin, 2, &[("hello", &second)]);
     assert!(client_of_second(&node, &origin, &second));
     assert_eq!(ask("HEAD", "Accept: */*"), 200);
-    assert_eq!(slow.get_packages(&origin, &old), sha256(&first), "it still has the first");
+    assert_eq!(slow.get_packages(&origin, &old), sha256(&first), "the client still has the first generation");
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn no_client_ever_sees_two_generations_mixed() {
                 loop {
                     let is_last = is_over.load(std::sync::atomic::Ordering::SeqCst);
                     let (digest, day) = client.get_release(origin);
-                    assert!(day >= latest, "it went back from {latest} to {day}");
+                    assert!(day >= latest, "the generation went back from {latest} to {day}");
                     latest = day;
                     assert_eq!(client.get_packages(origin, &digest), sha256(&body(day)));
                     if is_last {
@@ -364,7 +364,7 @@ fn index_requested_only_once_is_not_prefetched() {
         publish(day, Misbehaviour::NoResponse);
         update(&[RELEASE_PATH, &index_of("main")]);
     }
-    assert_eq!(origin.requests(contents).len(), 2, "who wanted it yesterday will want it today, but not for ever");
+    assert_eq!(origin.requests(contents).len(), 2, "a recently requested file is prefetched for a limited time");
 }
 
 #[test]
@@ -384,7 +384,7 @@ fn unused_index_is_no_longer_fetched_and_delays_nothing() {
     update(&["main", "extra"]);
     publish(2, Misbehaviour::None);
     update(&["main"]);
-    assert_eq!(origin.requests(&index_of("extra")).len(), 2, "who wanted it yesterday will want it today");
+    assert_eq!(origin.requests(&index_of("extra")).len(), 2, "a recently requested index is prefetched");
     for day in 3..10 {
         publish(day, Misbehaviour::None);
         update(&["main"]);

@@ -51,7 +51,7 @@ fn files_under(dir: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf
             }
         }
     }
-    assert!(!found.is_empty(), "nothing in {dir}");
+    assert!(!found.is_empty(), "no matching files in {dir}");
     found
 }
 
@@ -188,7 +188,7 @@ fn items_named_in_the_architecture_document_exist() {
 }
 
 #[test]
-fn the_text_names_no_registry_and_no_machine() {
+fn sources_name_no_package_registry_or_local_path() {
     // The names are split so that this file does not match itself. Container registries are allowed, because client
     // settings name them.
     let registries = [
@@ -331,7 +331,7 @@ fn documented_commands_and_examples_are_valid() {
             });
         }
     }
-    assert_eq!(rows.len(), 5, "families");
+    assert_eq!(rows.len(), 5, "one row for each family");
     // The checksum differs between builds, so the document shows the command with a placeholder.
     let checked = setup::checked_command("NODE:3142", None, "KEY");
     let sha256 = checked.split(['\'', ' ']).find(|word| word.len() == 64).unwrap();

@@ -28,7 +28,7 @@ pub(crate) fn deploy_file(name: &str, instead: &[(&str, &str)]) -> String {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("deploy/squid");
     let text = std::fs::read_to_string(dir.join(name)).unwrap();
     instead.iter().fold(text, |text, (word, other)| {
-        assert!(text.contains(word), "{name} has no {word}");
+        assert!(text.contains(word), "{name} does not contain {word}");
         text.replace(word, other)
     })
 }
@@ -76,7 +76,7 @@ pub(crate) fn fetch_through_squid(squid: &Squid, origin: &Origin, number: u32) -
 /// Fetches new packages until Squid uses a route that matches `wanted`.
 fn until_fetched(squid: &Squid, origin: &Origin, from: u32, wanted: impl Fn(&str) -> bool) {
     let next = Cell::new(from);
-    squid.wait_for("another way", || {
+    squid.wait_for("a matching route", || {
         next.set(next.get() + 1);
         wanted(&fetch_through_squid(squid, origin, next.get()))
     });
@@ -88,13 +88,17 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
     let mut site = start_site(2, &origin);
     let squid = Squid::with(&snippet(&site[0], &[]));
     let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
-    assert_eq!(asked, BTreeSet::from(["CARP/127.0.0.2", "CARP/127.0.0.3"].map(String::from)), "each has its share");
+    assert_eq!(
+        asked,
+        BTreeSet::from(["CARP/127.0.0.2", "CARP/127.0.0.3"].map(String::from)),
+        "both nodes get requests"
+    );
     for i in 0..16 {
         let url = origin.url(&package(i));
         assert_body(&squid.get(&url), &content(i.into(), 50_000));
-        assert!(squid.logged(&url, 2)[3].starts_with("TCP_MISS/"), "Squid itself keeps nothing");
+        assert!(squid.logged(&url, 2)[3].starts_with("TCP_MISS/"), "Squid does not cache the nodes' responses");
     }
-    assert_eq!(origin.sent(".deb"), 16 * 50_000, "once over the uplink");
+    assert_eq!(origin.sent(".deb"), 16 * 50_000, "each package is downloaded once");
     // Content that is not part of a repository bypasses the nodes.
     origin.put("/index.html", Page::new(b"hello".to_vec()));
     assert_body(&squid.get(&origin.url("/index.html")), b"hello");
@@ -163,7 +167,7 @@ impl HelperProcess {
         let mut left = count;
         while left > 0 {
             let read = output.read(&mut buffer).unwrap();
-            assert!(read > 0, "it ended with {left} lines unanswered");
+            assert!(read > 0, "the helper exited with {left} responses missing");
             left -= buffer[..read].iter().filter(|byte| **byte == b'\n').count();
             answered.extend(&buffer[..read]);
         }
@@ -220,7 +224,7 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
         let (responses, took) = helper.responses_to(many(100_000));
         for (i, line) in responses.lines().enumerate() {
-            assert!(line.starts_with(&format!("{i} ")), "in their order: {line}");
+            assert!(line.starts_with(&format!("{i} ")), "responses are in request order: {line}");
             assert!(i % 2 == 1 || line.contains(" OK "), "{line}");
         }
         eprintln!("{name}: {:.0} lines a second", 1e5 / took.as_secs_f64());
@@ -289,7 +293,7 @@ fn packages_are_rewritten_to_the_node_while_it_is_up() {
     assert_eq!((response.status, &*to), (302, &*format!("http://{}/{}{escaped}", node.address(), origin.address())));
     let path = to.strip_prefix(&format!("http://{}", node.address())).unwrap();
     assert_body(&request(&node.address(), "GET", path, &node.address(), &[]), &body);
-    assert_eq!(squid.get(&origin.url(escaped)).status, 302, "it went there");
+    assert_eq!(squid.get(&origin.url(escaped)).status, 302, "Squid redirects the client");
     assert_body(&squid.get(&to), &body);
     assert_body(&squid.get(&origin.url(escaped)), &body);
     node.stop();
@@ -395,7 +399,7 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     squid.run();
     assert_body(&squid.get(&one.url(&pool_path("hello"))), &hello);
     assert_body(&squid.get(&two.url(&pool_path("hello"))), &hello);
-    assert_eq!((one.sent(".deb"), two.sent(".deb")), (hello.len(), 0), "one copy for both");
+    assert_eq!((one.sent(".deb"), two.sent(".deb")), (hello.len(), 0), "both mirrors share one copy");
     assert!(squid.logged(&two.url(&pool_path("hello")), 1)[3].contains("HIT"));
     assert_body(&squid.get(&three.url(&pool_path("hello"))), &foreign);
 
@@ -403,7 +407,7 @@ fn squid_stores_a_package_once_for_all_mirrors() {
     assert_body(&squid.get(&one.url(&pool_path("other"))), &other);
     assert_body(&squid.get(&two.url(&pool_path("other"))), &other);
     assert_body(&squid.get(&three.url(&pool_path("hello"))), &foreign);
-    assert_eq!(two.sent("other_1_amd64.deb"), other.len(), "each under its own URL");
+    assert_eq!(two.sent("other_1_amd64.deb"), other.len(), "the package is cached under its own URL");
 }
 
 /// A child process that is stopped when the test ends.
@@ -433,9 +437,13 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     let mut watching = WatchProcess(watch.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap());
     let peers = || std::fs::read_to_string(&file).unwrap_or_default().matches("\ncache_peer 127.0.0.").count();
     squid.wait_for("two nodes", || peers() == 2);
-    assert_eq!(std::fs::read_to_string(&file).unwrap(), snippet(&site[0], &[]), "as it is printed");
+    assert_eq!(
+        std::fs::read_to_string(&file).unwrap(),
+        snippet(&site[0], &[]),
+        "the file matches the output of squid-config"
+    );
     // The first reload fails, because Squid is not running yet.
-    squid.wait_for("a complaint", || std::fs::read_to_string(&log).unwrap().contains("failed"));
+    squid.wait_for("an error in the log", || std::fs::read_to_string(&log).unwrap().contains("failed"));
     squid.run();
     let asked: BTreeSet<String> = (0..16).map(|i| fetch_through_squid(&squid, &origin, i)).collect();
     assert_eq!(asked.len(), 2);
@@ -450,7 +458,7 @@ fn generated_file_is_kept_up_to_date_and_squid_reloads_it() {
     // When the queried node dies, the file keeps its last content and Squid still finds a route.
     let before = std::fs::read_to_string(&file).unwrap();
     site[0].kill();
-    squid.wait_for("a complaint", || std::fs::read_to_string(&log).unwrap().contains("was left unchanged"));
+    squid.wait_for("an error in the log", || std::fs::read_to_string(&log).unwrap().contains("was left unchanged"));
     assert!(watching.0.try_wait().unwrap().is_none());
     assert_eq!(std::fs::read_to_string(&file).unwrap(), before);
     assert_eq!(fetch_through_squid(&squid, &origin, 40), "HIER_DIRECT/127.0.0.1");

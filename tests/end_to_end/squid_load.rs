@@ -32,7 +32,7 @@ fn path(number: u64) -> String {
 fn download(squid: &mut Connection, origin: &Origin, number: u64) {
     let (url, host) = (origin.url(&path(number)), origin.address());
     squid.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    let mut response = squid.read_response(false).expect("an answer");
+    let mut response = squid.read_response(false).expect("a response");
     if let Some(to) = response.header("location").map(ToOwned::to_owned) {
         let node = to.split('/').nth(2).unwrap().to_owned();
         let path = to.strip_prefix(&format!("http://{node}")).unwrap();
@@ -130,7 +130,7 @@ fn node_reduces_the_load_on_squid() {
     assert_eq!(redirected.stored, 0);
     // On a busy machine, the Squid helper can time out and bypass a node. Squid then fetches that package itself.
     let fetched: u64 = site.iter().map(|node| node.status()["traffic"]["bytes_from_upstream"].as_u64().unwrap()).sum();
-    assert!(fetched <= all as u64 && fetched > 0, "{fetched} by the nodes");
+    assert!(fetched <= all as u64 && fetched > 0, "the nodes fetched {fetched} bytes");
     assert!(
         redirected.uplink as u64 <= fetched + redirected.sent,
         "{} in all, {fetched} by the nodes",

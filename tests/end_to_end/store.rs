@@ -149,7 +149,7 @@ fn shared_directory_and_invalid_settings_are_refused() {
     third.env("IMIRROR_LISTEN", "127.0.0.1:0").env("IMIRROR_CACHE_DIR", other);
     let text = String::from_utf8(third.output().unwrap().stderr).unwrap();
     assert!(text.contains("another imirror is using the state directory"), "{text}");
-    assert_eq!(node.status()["node"]["name"], "lab1", "the control socket is still the first one's");
+    assert_eq!(node.status()["node"]["name"], "lab1", "the first node still owns the control socket");
     let taken = node.command(&["run"]).output().unwrap();
     let text = String::from_utf8(taken.stderr).unwrap();
     assert!(!taken.status.success() && text.contains("is another imirror"), "{text}");

@@ -51,7 +51,7 @@ fn top_updates_live_and_restores_the_terminal() {
     top.wait_for("[Nodes 1]");
     top.press("q");
     assert_eq!(top.wait_for_exit(), Some(0));
-    assert!(top.sent().contains("38;5;"), "it has colours");
+    assert!(top.sent().contains("38;5;"), "the output is coloured");
 }
 
 #[test]

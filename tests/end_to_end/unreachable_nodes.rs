@@ -33,7 +33,8 @@ fn client_uses_the_second_node_when_the_first_is_down() {
     let server = origin.address().rsplit_once(':').unwrap().0;
     client.shell(&format!("ip route add unreachable {server}"));
     let first = client.shell("sed q /usr/local/lib/imirror/nodes");
-    let first = nodes.iter().position(|node| node.address() == first.trim()).expect("it asks one of the nodes first");
+    let first =
+        nodes.iter().position(|node| node.address() == first.trim()).expect("the client tries one of the nodes first");
     let downloads = || [APT, DNF].map(|download| client.shell(download).lines().last().map(String::from));
     let got = downloads();
     nodes[first].kill();
@@ -41,5 +42,5 @@ fn client_uses_the_second_node_when_the_first_is_down() {
     // Simulate another network, where the origin is reachable and the nodes are not.
     client.shell(&format!("ip route del unreachable {server}; nft 'add table ip away; add chain ip away out {{ type filter hook output priority 0; }}'"));
     client.shell("nft add rule ip away out tcp dport 3142 drop");
-    assert_eq!(downloads(), got, "past the nodes");
+    assert_eq!(downloads(), got, "the client bypasses the nodes");
 }

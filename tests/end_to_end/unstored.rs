@@ -49,7 +49,7 @@ fn third_node_revalidates_and_streams_a_file_that_two_peers_have() {
             assert_body(&node.get(&origin.url(&path)), &body);
             assert_body(&node.get_with(&origin.url(&path), &["Cache-Control: no-cache"]), &body);
         }
-        assert_eq!(origin.sent(&path), size, "upstream only confirms the peers' copy");
+        assert_eq!(origin.sent(&path), size, "upstream only revalidates the peers' copy");
     }
 }
 

@@ -61,9 +61,9 @@ fn https_upstream_is_reachable_through_every_url_form() {
         assert_eq!(response.status, 200, "{target}: {}", String::from_utf8_lossy(&response.body));
         assert!(response.body == body, "{target}");
     }
-    assert_eq!(origin.sent(DEB_PATH), body.len(), "three ways, one download");
+    assert_eq!(origin.sent(DEB_PATH), body.len(), "three URL forms, one download");
     let plain = node.get(&format!("http://{place}"));
-    assert_ne!(plain.status, 200, "what was asked for over https is not handed out as plain http");
+    assert_ne!(plain.status, 200, "HTTPS content is not served for an HTTP URL");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn missing_ca_certificates_are_reported_and_plain_http_still_works() {
     let finding = text.split_once("FAIL  CA certificates").expect(&text).1;
     assert!(finding.contains("Install the ca-certificates package"), "{text}");
     std::fs::write(&missing, authority.pem()).unwrap();
-    assert_eq!(node.get(&secure.url(DEB_PATH)).body, body, "mended without a restart");
+    assert_eq!(node.get(&secure.url(DEB_PATH)).body, body, "the node recovers without a restart");
 }
 
 #[test]
@@ -236,7 +236,7 @@ fn node_authenticates_to_a_parent_squid() {
     }
     assert!(plain.requests(DEB_PATH)[0].headers["via"].contains("squid"), "{:?}", plain.requests(DEB_PATH)[0]);
     assert!(!plain.requests(DEB_PATH)[0].headers.contains_key("proxy-authorization"));
-    assert!(!secure.requests(DEB_PATH)[0].headers["via"].contains("squid"), "nobody but the two ends reads https");
+    assert!(!secure.requests(DEB_PATH)[0].headers["via"].contains("squid"), "Squid cannot read tunnelled HTTPS");
     squid.wait_for_log(&format!("GET {} lab", plain.url(DEB_PATH)));
     // Stopping the node closes the tunnel, which makes Squid log it.
     node.stop();
@@ -252,7 +252,7 @@ fn node_authenticates_to_a_parent_squid() {
         assert!(text.contains(&format!("the parent proxy {}", squid.address())), "{text}");
         assert!(text.contains("refused") && text.contains("[upstream] proxy"), "{text}");
     }
-    assert!(plain.requests("/b_1_all.deb").is_empty(), "never round the parent");
+    assert!(plain.requests("/b_1_all.deb").is_empty(), "the parent proxy is never bypassed");
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn parent_squid_dying_during_a_download_only_causes_a_delay() {
     let asked = origin.requests(DEB_PATH);
     let range = &asked.last().unwrap().headers["range"];
     let from: usize = range.trim_start_matches("bytes=").trim_end_matches('-').parse().unwrap();
-    assert!(asked.len() == 2 && from >= 900_000, "taken up where it was: {range}");
+    assert!(asked.len() == 2 && from >= 900_000, "the download was resumed: {range}");
 }
 
 #[test]

@@ -307,7 +307,7 @@ fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
     loop {
         let (connection, status, kind) = listen();
         if status != 200 {
-            assert_eq!(status, 503, "come later");
+            assert_eq!(status, 503, "the client is told to retry later");
             break;
         }
         assert_eq!(kind, "text/event-stream");
@@ -322,7 +322,7 @@ fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
     node.stop();
     for mut listener in listeners {
         let rest = listener.read(1 << 22);
-        assert!(rest.ends_with(b"\n\n\r\n0\r\n\r\n"), "the stream is ended, not cut");
+        assert!(rest.ends_with(b"\n\n\r\n0\r\n\r\n"), "the stream ends with a final chunk");
     }
 }
 
@@ -357,7 +357,7 @@ fn empty_web_ui_shows_the_setup_command() {
     );
     let line = format!("curl -fsS --connect-timeout 5 http://{}/-/setup | sudo sh", node.address());
     assert_eq!(browser.eval("window.copied").as_str().unwrap().trim(), line);
-    assert_eq!(browser.eval("[...document.querySelectorAll('footer a')].length"), 0, "nothing there is for people");
+    assert_eq!(browser.eval("[...document.querySelectorAll('footer a')].length"), 0, "the footer has no links");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }
 
@@ -447,7 +447,7 @@ fn savings_of_a_departed_node_are_still_counted() {
     assert_eq!(saved_bytes(&nodes[0]), 3_000_000);
     nodes[1].run();
     nodes.iter().for_each(|node| node.wait_for(|| super::site::live_node_count(node) == 2));
-    assert_eq!([saved_bytes(&nodes[0]), saved_bytes(&nodes[1])], [3_000_000; 2], "nothing counts twice");
+    assert_eq!([saved_bytes(&nodes[0]), saved_bytes(&nodes[1])], [3_000_000; 2], "no bytes are counted twice");
     // Counts that have been displayed survive a crash of either node.
     (0..2).for_each(|_| install(&nodes[1]));
     nodes[0].wait_for(|| saved_bytes(&nodes[0]) == 5_000_000);

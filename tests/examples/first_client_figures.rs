@@ -1,4 +1,5 @@
-//! Measures how long the first client of a site waits: a real apt downloads from a distant mirror, directly and through empty caches.
+//! Measures how long the first client of a site waits: a real apt downloads from a distant mirror, directly and through
+//! empty caches.
 //!
 //!     cargo run -p imirror-tests --example first_client_figures
 //!
@@ -74,7 +75,8 @@ fn repository() -> Origin {
     origin
 }
 
-/// Signs with a throwaway key. The client trusts the source without that key, but it makes the same requests as for a real repository.
+/// Signs with a throwaway key. The client trusts the source without that key, but it makes the same requests as for a
+/// real repository.
 fn clear_sign(text: &str) -> Vec<u8> {
     let home = TempDir::new().unwrap();
     std::fs::write(home.path().join("Release"), text).unwrap();
@@ -126,7 +128,8 @@ fn delay(mut from: TcpStream, mut to: TcpStream, established: Instant) {
     });
 }
 
-/// Runs `setup` on a new client and times its downloads. The client is an overlay of this machine whose changes stay in memory.
+/// Runs `setup` on a new client and times its downloads. The client is an overlay of this machine whose changes stay in
+/// memory.
 fn time_apt(mirror: &str, setup: &str) -> Duration {
     let (namespace, directory) = (Namespace::new(), TempDir::new().unwrap());
     let mount = "mount -t tmpfs tmpfs \"$1\"; cd \"$1\"; mkdir upper work root
@@ -171,7 +174,7 @@ impl AptCacherNg {
         let cacher = Self { address, process, _directory: directory };
         let deadline = Instant::now() + Duration::from_secs(10);
         while TcpStream::connect(address).is_err() {
-            assert!(Instant::now() < deadline, "apt-cacher-ng does not start");
+            assert!(Instant::now() < deadline, "apt-cacher-ng did not start");
             std::thread::yield_now();
         }
         cacher

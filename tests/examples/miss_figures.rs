@@ -105,7 +105,7 @@ fn fetch(address: SocketAddr, target: &str) {
             (_, more) => got += more,
         }
     }
-    assert!(got > FILE_BYTES, "{got} bytes came");
+    assert!(got > FILE_BYTES, "only {got} bytes arrived");
 }
 
 fn write(path: &Path, piece: &[u8], size: usize) {
@@ -148,7 +148,7 @@ impl Nginx {
         let nginx = Self { dir, address, process };
         let deadline = Instant::now() + Duration::from_secs(10);
         while TcpStream::connect(address).is_err() {
-            assert!(Instant::now() < deadline, "nginx does not start");
+            assert!(Instant::now() < deadline, "nginx did not start");
             std::thread::yield_now();
         }
         nginx

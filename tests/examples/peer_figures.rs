@@ -41,7 +41,7 @@ fn main() {
     let deadline = Instant::now() + TIMEOUT;
     for node in &site {
         while node.status()["site"]["nodes"].as_array().unwrap().len() < nodes {
-            assert!(Instant::now() < deadline, "they do not find each other");
+            assert!(Instant::now() < deadline, "the nodes did not discover each other");
             std::thread::sleep(Duration::from_millis(100));
         }
     }

@@ -108,7 +108,7 @@ fn fetch(
                     for Package { path, size } in packages {
                         let (url, host) = (origin.url(path), origin.address());
                         connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-                        let response = connection.read_response(false).expect("an answer");
+                        let response = connection.read_response(false).expect("a response");
                         assert!(response.status == 200 && response.body.len() == *size, "{path}: {}", response.status);
                     }
                     began.elapsed()

@@ -150,7 +150,7 @@ fn wait(site: &[Node], so: impl Fn(&Value) -> bool) {
     let deadline = Instant::now() + Duration::from_secs(120);
     for node in site {
         while !so(&status(node)) {
-            assert!(Instant::now() < deadline, "waited for in vain: {}", node.log());
+            assert!(Instant::now() < deadline, "timed out: {}", node.log());
         }
     }
 }

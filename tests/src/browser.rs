@@ -80,13 +80,13 @@ impl Browser {
             command["sessionId"] = self.session.clone();
         }
         let sent = self.commands.write_all(format!("{command}\0").as_bytes());
-        assert!(sent.is_ok(), "chromium-headless-shell does not run: is it installed?");
+        assert!(sent.is_ok(), "cannot run chromium-headless-shell; is it installed?");
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let message = self.messages.recv_timeout(deadline.saturating_duration_since(Instant::now()));
             let message = message.unwrap_or_else(|e| {
                 panic!(
-                    "no answer to {command} ({e}); is chromium-headless-shell installed? {:?}",
+                    "no response to {command} ({e}); is chromium-headless-shell installed? {:?}",
                     self.console_errors()
                 )
             });
@@ -206,7 +206,7 @@ fn base64(text: &str) -> Vec<u8> {
     const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let (mut bits, mut held, mut out) = (0u32, 0, Vec::new());
     for letter in text.bytes().filter(|letter| *letter != b'=') {
-        bits = bits << 6 | LETTERS.iter().position(|known| *known == letter).expect("a letter of base64") as u32;
+        bits = bits << 6 | LETTERS.iter().position(|known| *known == letter).expect("a base64 character") as u32;
         held += 6;
         if held >= 8 {
             held -= 8;

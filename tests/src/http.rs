@@ -108,5 +108,5 @@ pub fn request(address: &str, method: &str, target: &str, host: &str, headers: &
 pub fn request_over(mut connection: Connection, method: &str, target: &str, host: &str, headers: &[&str]) -> Response {
     let headers: String = headers.iter().map(|line| format!("{line}\r\n")).collect();
     connection.send(&format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n"));
-    connection.read_response(method == "HEAD").expect("an answer")
+    connection.read_response(method == "HEAD").expect("a response")
 }

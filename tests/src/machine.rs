@@ -100,7 +100,7 @@ impl Machine {
 
     /// Like `start`, but with another root file system, which must have a shell and systemd.
     pub fn start_system(root: &Path, host: &Host, name: &str) -> Self {
-        assert!(rustix::process::getuid().is_root(), "a machine in a box needs root");
+        assert!(rustix::process::getuid().is_root(), "test machines need root");
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("shared")).unwrap();
         let mut holder = Command::new("unshare")
@@ -115,7 +115,7 @@ impl Machine {
         let mut init = String::new();
         BufReader::new(holder.stdout.take().unwrap()).read_line(&mut init).unwrap();
         let machine = Self { holder, init: init.trim().to_owned(), dir, host: host.clone() };
-        assert!(!machine.init.is_empty(), "a machine can be started");
+        assert!(!machine.init.is_empty(), "the test machine did not start");
         machine.wait_for("it is up", || machine.succeeds("systemctl --quiet is-active box.target"));
         machine
     }
@@ -165,7 +165,7 @@ impl Machine {
     pub fn wait_for(&self, what: &str, done: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !done() {
-            assert!(Instant::now() < deadline, "waited in vain until {what}");
+            assert!(Instant::now() < deadline, "timed out waiting until {what}");
             std::thread::yield_now();
         }
     }

@@ -102,7 +102,7 @@ impl Node {
                 return;
             }
             let ended = self.process.as_mut().and_then(|p| p.try_wait().unwrap());
-            assert!(ended.is_none() && Instant::now() < deadline, "the node does not start: {}", self.log());
+            assert!(ended.is_none() && Instant::now() < deadline, "the node did not start: {}", self.log());
             std::thread::yield_now();
         }
     }
@@ -222,7 +222,7 @@ impl Node {
     pub fn wait_for(&self, done: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !done() {
-            assert!(Instant::now() < deadline, "waited for in vain: {}", self.log());
+            assert!(Instant::now() < deadline, "timed out: {}", self.log());
             std::thread::yield_now();
         }
     }

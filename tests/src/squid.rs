@@ -88,7 +88,7 @@ impl Squid {
         let deadline = Instant::now() + Duration::from_secs(30);
         while TcpStream::connect(&self.address).is_err() {
             let ended = self.process.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none() && Instant::now() < deadline, "Squid does not start: {}", self.file("cache.log"));
+            assert!(ended.is_none() && Instant::now() < deadline, "Squid did not start: {}", self.file("cache.log"));
             std::thread::yield_now();
         }
     }
@@ -141,7 +141,7 @@ impl Squid {
     pub fn wait_for(&self, what: &str, done: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !done() {
-            assert!(Instant::now() < deadline, "waited in vain for: {what}");
+            assert!(Instant::now() < deadline, "timed out waiting for {what}");
             std::thread::yield_now();
         }
     }

@@ -93,7 +93,7 @@ impl Terminal {
     fn wait(&self, what: &str, done: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !done() {
-            assert!(Instant::now() < deadline, "waited in vain for {what}:\n{}", self.text());
+            assert!(Instant::now() < deadline, "timed out waiting for {what}:\n{}", self.text());
             std::thread::yield_now();
         }
     }
@@ -126,11 +126,11 @@ impl Terminal {
         let status = loop {
             match self.program.try_wait().unwrap() {
                 Some(status) => break status,
-                None => assert!(Instant::now() < deadline, "it does not end:\n{}", self.text()),
+                None => assert!(Instant::now() < deadline, "the program did not exit:\n{}", self.text()),
             }
             std::thread::yield_now();
         };
-        assert_eq!(modes(&self.theirs), self.modes_before, "the terminal's modes");
+        assert_eq!(modes(&self.theirs), self.modes_before, "the terminal modes are restored");
         let is_whole = || {
             let shown = self.shown.lock().unwrap();
             let screen = shown.parser.screen();
@@ -147,7 +147,7 @@ impl Terminal {
 }
 
 fn lines(count: u16) -> NonZero<u16> {
-    NonZero::new(count).expect("a terminal has some")
+    NonZero::new(count).expect("the terminal size is not zero")
 }
 
 fn size(columns: u16, rows: u16) -> Winsize {

@@ -98,7 +98,7 @@ impl Node {
     /// Measures the time from process start to the last byte of the first cache hit.
     fn first_hit(&self) {
         let response = self.wait_for("200 OK", &url(1));
-        assert!(response.ends_with(&fill::content(1)), "the object that was stored");
+        assert!(response.ends_with(&fill::content(1)), "the response must be the stored object");
         println!("start to first hit: {:?}", self.begun.elapsed());
     }
 
@@ -168,7 +168,7 @@ impl Node {
                 assert!(head.contains(status), "{head}");
                 return response;
             }
-            assert!(self.begun.elapsed() < Duration::from_secs(60), "the node does not start");
+            assert!(self.begun.elapsed() < Duration::from_secs(60), "the node did not start");
             std::thread::sleep(Duration::from_millis(1));
         }
     }

@@ -205,8 +205,8 @@ mod tests {
         assert_ne!(id, own.generate_cid());
         let short = [&[0x41][..], &id, &[7; 20]].concat();
         assert!(own.may_be_from_node(&short) && !other.may_be_from_node(&short));
-        assert!(!own.may_be_from_node(&short[..ID_LEN]) && !own.may_be_from_node(&[]), "it is cut off");
-        assert!(!own.may_be_from_node(&[&[0x01], &short[1..]].concat()), "no packet of QUIC");
+        assert!(!own.may_be_from_node(&short[..ID_LEN]) && !own.may_be_from_node(&[]), "a truncated packet");
+        assert!(!own.may_be_from_node(&[&[0x01], &short[1..]].concat()), "not a QUIC packet");
         assert!(own.may_be_from_node(&[0xc0, 0, 0, 0, 1, 8]) && !own.may_be_from_node(&[0xc0, 0, 0, 0, 2, 8]));
         assert!(!own.may_be_from_node(b"hello, is anybody there?"));
     }

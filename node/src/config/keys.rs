@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(variable_name("clients.connect_ports"), "IMIRROR_CLIENTS_CONNECT_PORTS");
     }
     #[test]
-    fn the_example_file_of_the_packages_is_up_to_date() {
+    fn packaged_example_file_is_up_to_date() {
         let installed = include_str!("../../../deploy/etc/imirror.toml");
         assert_eq!(example_file(), installed, "run: imirror config example > deploy/etc/imirror.toml");
     }

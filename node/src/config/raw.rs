@@ -356,7 +356,7 @@ mod tests {
         assert!(!problems("# “x”\nname = x")[0].contains("curly"));
         assert_eq!(problems("name = \"a\"\nname = \"b\""), ["imirror.toml:2: invalid TOML: duplicate key `name`"]);
         assert_eq!(problems("[log]\n[log]"), ["imirror.toml:2: invalid TOML: duplicate key `log`"]);
-        assert_eq!(problems("a = 1\nb = 2\n").len(), 2, "all are reported at once");
+        assert_eq!(problems("a = 1\nb = 2\n").len(), 2, "all problems are reported together");
     }
 
     #[test]

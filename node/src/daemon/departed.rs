@@ -79,11 +79,11 @@ mod tests {
         };
         assert_eq!(look(&[(1, 1), (2, 2)], 100), []);
         assert_eq!(look(&[(1, 1)], 103), [("lab2".to_owned(), 3)]);
-        assert_eq!(look(&[(1, 1), (2, 2)], 104), [], "it is back");
-        assert_eq!(look(&[(1, 1), (3, 2)], 105), [], "with another identity");
+        assert_eq!(look(&[(1, 1), (2, 2)], 104), [], "the node has returned");
+        assert_eq!(look(&[(1, 1), (3, 2)], 105), [], "the node has returned with a new identity");
         assert_eq!(look(&[(1, 1)], 106), [("lab3".to_owned(), 1)]);
-        assert_eq!(look(&[(1, 1)], 130), [], "after a day");
+        assert_eq!(look(&[(1, 1)], 130), [], "a missing node is dropped after a day");
         assert_eq!(look(&[(1, 1), (9, 9)], 131), []);
-        assert_eq!(look(&[(1, 1)], 132), [], "it has said goodbye");
+        assert_eq!(look(&[(1, 1)], 132), [], "the node announced its departure");
     }
 }

@@ -232,17 +232,17 @@ fn file_name(list: &Url) -> String {
 
 /// Serialises a mirror list into its on-disk format.
 fn serialise(url: &Url, list: &MirrorList) -> String {
-    let root = list.repomd.as_ref().and_then(|root| serde_json::to_string(root).ok());
-    let root = root.map(|root| format!("{REPOMD_PREFIX}{root}\n")).unwrap_or_default();
+    let repomd = list.repomd.as_ref().and_then(|repomd| serde_json::to_string(repomd).ok());
+    let repomd = repomd.map(|repomd| format!("{REPOMD_PREFIX}{repomd}\n")).unwrap_or_default();
     let mirrors: String = list.mirrors.iter().map(|mirror| format!("{mirror}\n")).collect();
-    format!("{LIST_PREFIX}{url}\n{root}{mirrors}")
+    format!("{LIST_PREFIX}{url}\n{repomd}{mirrors}")
 }
 
 fn parse_saved(text: &str) -> (Option<Url>, MirrorList) {
-    let said = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix));
+    let value_of = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix));
     let mirrors = text.lines().filter_map(|line| Url::parse(line).ok()).take(metalink::MIRRORS_MAX).collect();
-    let root = said(REPOMD_PREFIX).and_then(|root| serde_json::from_str(root).ok());
-    (said(LIST_PREFIX).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, repomd: root })
+    let repomd = value_of(REPOMD_PREFIX).and_then(|repomd| serde_json::from_str(repomd).ok());
+    (value_of(LIST_PREFIX).and_then(|url| Url::parse(url).ok()), MirrorList { mirrors, repomd })
 }
 
 /// A mirror list file that an earlier run saved.
@@ -301,9 +301,9 @@ mod tests {
         let mirrors = vec![url("https://one.example.org/lab"), url("http://two.example.org/")];
         let version =
             metalink::RepomdVersion { size: Some(1), hashes: vec![("sha256".into(), "ab".into())], timestamp: None };
-        let root = Some(metalink::RepomdVersions { current: version.clone(), older: vec![version] });
-        for root in [root, None] {
-            let read = MirrorList { mirrors: mirrors.clone(), repomd: root };
+        let repomd = Some(metalink::RepomdVersions { current: version.clone(), older: vec![version] });
+        for repomd in [repomd, None] {
+            let read = MirrorList { mirrors: mirrors.clone(), repomd };
             assert_eq!(parse_saved(&serialise(&list, &read)), (Some(list.clone()), read));
         }
         // A file from an older version and a corrupt file must both be handled.

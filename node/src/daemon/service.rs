@@ -110,14 +110,14 @@ mod tests {
     }
 
     #[test]
-    fn the_line_says_what_matters_first() {
+    fn status_line_starts_with_the_degraded_state() {
         assert_eq!(status_line(&usage(None), 2), "7 objects, 1.5 of 50.0 GiB; 2 downloads");
         let degraded = status_line(&usage(Some("disk full")), 0);
         assert_eq!(degraded, "DEGRADED: disk full; 7 objects, 1.5 of 50.0 GiB; 0 downloads");
     }
 
     #[test]
-    fn people_are_told_where_others_reach_the_node() {
+    fn startup_instructions_use_the_address_that_clients_reach() {
         let status_text =
             |own: &str| startup_instructions("lab1", "[::]:3142".parse().unwrap(), own.parse().unwrap()).join("\n");
         insta::assert_snapshot!(status_text("192.0.2.1"), @r##"
@@ -155,7 +155,7 @@ Web UI: http://localhost:3142/-/
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_is_told_in_time_and_not_too_often() {
+    async fn systemd_gets_timely_watchdog_pings_and_only_changed_status_lines() {
         let time = Duration::from_millis(20_500);
         let lines = vec!["0 s".to_owned(), "1 s".into(), "2 s".into()];
         assert_eq!(run_notify_loop(None, time).await, (0, lines.clone()));

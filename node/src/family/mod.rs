@@ -183,8 +183,8 @@ pub trait MetadataFormat: Debug + Sync {
     /// Returns the parser for top-level metadata, or `None` if that file is itself the package index.
     fn top_level_reader(&self) -> Option<TopLevelReader>;
 
-    /// Returns where the signature of the top-level metadata file `root` is.
-    fn signature_location(&self, root: &str) -> SignatureLocation;
+    /// Returns where the signature of the top-level metadata file `top_level` is.
+    fn signature_location(&self, top_level: &str) -> SignatureLocation;
 
     /// For an optional file, returns the name of the top-level metadata that clients can use without it.
     fn fallback_top_level(&self, name: &str) -> Option<&'static str>;

@@ -213,7 +213,7 @@ pub(crate) mod tests {
             Ok(())
         })
         .unwrap();
-        assert_eq!(unread, 4, "content that nobody wants is passed over");
+        assert_eq!(unread, 4, "unread content is skipped");
     }
 
     #[test]
@@ -229,13 +229,13 @@ pub(crate) mod tests {
             assert!(read_archive(&tampered).is_err(), "{at}");
         }
         assert!(read_archive(b"").is_err() && read_archive(&[b'x'; 2048]).is_err());
-        assert!(read_archive(&entry("x", b'x', &vec![b' '; 100_000])).is_err(), "no end of it");
+        assert!(read_archive(&entry("x", b'x', &vec![b' '; 100_000])).is_err(), "an oversized pax header");
         let mut huge = entry("a", b'0', b"");
         huge[124..136].copy_from_slice(&[0x80, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
         huge[148..156].fill(b' ');
         let sum: u64 = huge.iter().map(|b| u64::from(*b)).sum();
         huge[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
-        assert!(read_archive(&huge).is_err(), "a length that nothing has");
+        assert!(read_archive(&huge).is_err(), "an impossible file size");
     }
 
     proptest! {

@@ -1,5 +1,5 @@
-//! Tracks the missing ranges of a download and fetches some of them with side requests. A side request serves a reader
-//! that is far ahead of the main transfer, or fetches the remainder when the source stalls.
+//! Tracks the missing ranges of a download and fetches some of them with extra range requests. Such a request serves a
+//! reader that is far ahead of the main transfer, or fetches the remainder when the source stalls.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,13 +21,13 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a download of unknown length waits for a new reader after the last one has left.
 const UNREAD_TIMEOUT_UNKNOWN_LENGTH: Duration = Duration::from_secs(1);
 
-/// A reader that is this many bytes ahead of the download gets a side request for its range.
+/// A reader that is this many bytes ahead of the download gets an extra range request.
 const FAR_AHEAD_BYTES: u64 = 1024 * 1024;
 
-/// Maximum number of concurrent side requests per download.
+/// Maximum number of concurrent extra range requests per download.
 const EXTRA_RANGE_REQUESTS_MAX: usize = 4;
 
-/// Maximum number of ranges that are queued for a side request.
+/// Maximum number of ranges that are queued for an extra range request.
 const QUEUED_RANGES_MAX: usize = 256;
 
 /// The state of the range requests that run in parallel with the main transfer.
@@ -37,7 +37,7 @@ pub(super) struct ExtraRangeRequests {
     /// Whether the remainder has been queued because the source stalled.
     paused: bool,
     pub(super) in_progress: Vec<Range<u64>>,
-    /// Set after a side request fails, for example because the source ignores `Range` or has no validator for
+    /// Set after an extra range request fails, for example because the source ignores `Range` or has no validator for
     /// `If-Range`.
     impossible: bool,
     call: Arc<Notify>,
@@ -49,7 +49,7 @@ impl Download {
         source.is_multiple_of(self.options.sources.len().max(1))
     }
 
-    /// Returns the first part of `gap` that no side request is fetching.
+    /// Returns the first part of `gap` that no extra range request is fetching.
     pub(super) fn unassigned_part(&self, gap: Range<u64>) -> Option<Range<u64>> {
         let side = self.side.lock();
         let mut start = gap.start;
@@ -60,7 +60,8 @@ impl Download {
         (start < end).then_some(start..end)
     }
 
-    /// Returns all missing ranges that no side request is fetching. The result is empty if the length is unknown.
+    /// Returns all missing ranges that no extra range request is fetching. The result is empty if the length is
+    /// unknown.
     pub(super) fn unassigned_gaps(&self) -> Vec<Range<u64>> {
         let (mut gaps, mut at) = (Vec::new(), 0);
         let total = self.partial.total().unwrap_or(0);
@@ -102,7 +103,7 @@ impl Download {
             .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
     }
 
-    /// Queues a side request for a range that a reader is waiting for, if it is far ahead of the main transfer.
+    /// Queues an extra range request for a range that a reader is waiting for, if it is far ahead of the main transfer.
     pub(super) fn request_range_if_far(&self, range: Range<u64>) {
         let front = self.partial.present_until(0);
         let Some(total) = self.partial.total() else { return };
@@ -118,7 +119,7 @@ impl Download {
         }
     }
 
-    /// Queues a side request for the remainder, if possible, because the source has stalled at offset `at`.
+    /// Queues an extra range request for the remainder, if possible, because the source has stalled at offset `at`.
     pub(super) fn request_rest(&self, at: u64) {
         let Some(total) = self.partial.total() else { return };
         let mut side = self.side.lock();
@@ -130,7 +131,7 @@ impl Download {
     }
 }
 
-/// Runs the queued side requests for as long as the download is in progress.
+/// Runs the queued extra range requests for as long as the download is in progress.
 pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
     let permits = Arc::new(Semaphore::new(EXTRA_RANGE_REQUESTS_MAX));
     let call = download.side.lock().call.clone();
@@ -147,10 +148,10 @@ pub(super) async fn run_extra_range_requests(download: Arc<Download>) {
         };
         download.side.lock().in_progress.push(gap.clone());
         let download = download.clone();
-        tasks::spawn("side request", async move {
+        tasks::spawn("extra range request", async move {
             let fetched = {
                 let (download, gap) = (download.clone(), gap.clone());
-                tasks::run_on_own_thread("side request", async move {
+                tasks::run_on_own_thread("extra range request", async move {
                     download
                         .fetcher
                         .services()

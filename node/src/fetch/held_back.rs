@@ -86,7 +86,7 @@ mod tests {
                 held.should_hold_back(key, hold_back_reason, Timestamp(confirmed_at), Timestamp(now))
             };
             assert!(goes_on(1, 1000) && goes_on(1, 999 + limit) && !goes_on(1, 1000 + limit), "{hold_back_reason:?}");
-            assert!(!goes_on(1, 1001 + limit), "{hold_back_reason:?}: it is so until upstream confirms what is stored");
+            assert!(!goes_on(1, 1001 + limit), "{hold_back_reason:?}: the limit stays expired until a revalidation");
             let confirmed_at = 2000 + limit;
             assert!(
                 goes_on(confirmed_at, confirmed_at + 1) && goes_on(confirmed_at, confirmed_at + limit),

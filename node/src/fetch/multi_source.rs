@@ -64,7 +64,7 @@ impl<'a> MultiSource<'a> {
         }
     }
 
-    /// Runs until the only missing ranges are those that side requests are fetching.
+    /// Runs until the only missing ranges are those that extra range requests are fetching.
     ///
     /// # Errors
     /// Returns the last peer's error if no peer is left. Also fails if the disk refuses the bytes or the download is
@@ -72,7 +72,7 @@ impl<'a> MultiSource<'a> {
     pub(super) async fn run(mut self, hasher: &Hasher) -> Result<(), Fault> {
         let mut has_begun = false;
         loop {
-            // Skip the ranges that side requests are fetching for readers far ahead.
+            // Skip the ranges that extra range requests are fetching for readers far ahead.
             self.download.side.lock().in_progress.iter().for_each(|range| self.sources.covered_elsewhere(range));
             self.find_more_peers();
             while let Some(action) = self.sources.poll(self.now()) {

@@ -32,7 +32,7 @@ pub(crate) struct FetchLeader {
     sender: watch::Sender<Option<FetchOutcome>>,
 }
 
-/// One request's claim on the outcome of a fetch.
+/// A handle through which one request waits for the outcome of a fetch.
 pub(crate) struct FetchWaiter {
     fetcher: Fetcher,
     fetch: Arc<FetchRequest>,

@@ -49,7 +49,7 @@ impl Fetcher {
                 Err(Fault::internal("the upstream response cannot be stored in a shared cache"))
             }
             FetchOutcome::NewTopLevel(_) => {
-                Err(Fault::internal("top-level metadata cannot be fetched separately from the files that it lists"))
+                Err(Fault::internal("the file was not prefetched, because it is new top-level metadata"))
             }
             FetchOutcome::Revalidated
             | FetchOutcome::AlreadyStored

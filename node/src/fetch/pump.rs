@@ -64,7 +64,7 @@ impl Fetcher {
                     if download.partial.present_bytes() > 0 {
                         tokio::time::sleep(HEAD_START).await;
                     }
-                    let side = tasks::spawn("side requests", run_extra_range_requests(download.clone()));
+                    let side = tasks::spawn("extra range requests", run_extra_range_requests(download.clone()));
                     let outcome = match download.is_complete() {
                         // Only the disk write remains, so use the bounded thread pool.
                         true => download.fetcher.0.commits.run("landing", running).await,
@@ -172,8 +172,8 @@ async fn next_transfer(download: &Download, attempts: &mut RetryState) -> Result
         {
             return Ok(ControlFlow::Break(total));
         }
-        // Wait if side requests are fetching all missing bytes, or the bytes before the gap that the response will be
-        // compared with.
+        // Wait if extra range requests are fetching all missing bytes, or the bytes before the gap that the response
+        // will be compared with.
         let compared = |gap: &Range<u64>| gap_request(download, gap, attempts.source).from..gap.start;
         let Some(gap) = gap.filter(|gap| download.partial.first_missing_range(compared(gap)).is_none()) else {
             download.wait_for_update().await;

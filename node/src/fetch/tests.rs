@@ -76,11 +76,11 @@ fn bytes_received_with_headers_are_readable_immediately() {
             ObjectPlan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
         let new_download =
             NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
-        let Ok(download) = fetcher.start_download(new_download) else { panic!("not begun") };
-        let first = download.reader().ready_bytes(0..u64::MAX).expect("a piece is there");
+        let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
+        let first = download.reader().ready_bytes(0..u64::MAX).expect("the first chunk is readable");
         assert!(
             first == content[..first.len()] && first.len() < content.len(),
-            "{}: the rest is for later",
+            "{}: only the first chunk is readable so far",
             first.len()
         );
         drop(release);
@@ -137,8 +137,8 @@ async fn late_side_request_does_not_overwrite_received_bytes() {
     };
     let new_download =
         NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
-    let Ok(download) = fetcher.start_download(new_download) else { panic!("not begun") };
-    // A reader far ahead triggers a side request, to which the server responds late.
+    let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
+    // A reader far ahead triggers an extra range request, to which the server responds late.
     let mut ahead = download.reader();
     let far = FAR_OFFSET as u64..TOTAL_BYTES as u64;
     let reading = tasks::spawn("read", async move { ahead.next_chunk(far).await.unwrap().unwrap() });
@@ -164,7 +164,7 @@ async fn late_side_request_does_not_overwrite_received_bytes() {
     assert!(download.entry().is_some());
     assert!(
         download.reader().ready_bytes(0..TOTAL_BYTES as u64).unwrap().iter().all(|byte| *byte == 1),
-        "as they were hashed"
+        "hashed bytes are never overwritten"
     );
 }
 
@@ -210,12 +210,12 @@ async fn busy_disk_bounds_threads_and_slows_clients_of_small_files() {
             ObjectPlan { key: url.key_hash(), url: url.clone(), class, head, total, digest: None, confirmed_at: None };
         let new_download =
             NewDownload::new(plan, DownloadSource::Upstream(Box::new(response)), vec![url], HeaderMap::new());
-        let Ok(download) = fetcher.start_download(new_download) else { panic!("not begun") };
+        let Ok(download) = fetcher.start_download(new_download) else { panic!("the download did not start") };
         wait_until(&download, || download.is_complete()).await;
         begun.push(download);
     }
     let readable = begun.iter().filter(|download| download.reader().ready_bytes(0..4).is_some()).count();
-    assert_eq!(readable, BUSY_DOWNLOADS, "the others get theirs when it has landed");
+    assert_eq!(readable, BUSY_DOWNLOADS, "the other downloads are readable only after their commit");
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let threads =
         status.lines().find_map(|line| line.strip_prefix("Threads:")).unwrap().trim().parse::<usize>().unwrap();

@@ -80,14 +80,14 @@ mod tests {
                 busy.get() > 0
             })
             .await;
-        assert_eq!(start.elapsed(), 9 * POLL_INTERVAL, "until the clients have got theirs");
+        assert_eq!(start.elapsed(), 9 * POLL_INTERVAL, "the prefetch waits for client downloads");
         let start = Instant::now();
         throttle.wait_for_allowance(1, || true).await;
         assert_eq!(start.elapsed(), YIELD_MAX);
 
         throttle.set_open(false);
         let closed = tokio::time::timeout(Duration::from_secs(3600), throttle.wait_for_allowance(1, || false)).await;
-        assert!(closed.is_err(), "nothing comes outside of the window");
+        assert!(closed.is_err(), "nothing is downloaded outside the prefetch window");
         let (opened, kept) = (async { throttle.set_open(true) }, throttle.wait_for_allowance(1, || false));
         futures_util::future::join(kept, opened).await;
     }

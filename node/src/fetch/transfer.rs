@@ -99,8 +99,8 @@ impl Transfer {
         }
     }
 
-    /// Returns the next chunk. If a server stalls, a side request races it for the remainder. The stalled connection
-    /// stays open, because the server may stall for everyone and may not support ranges.
+    /// Returns the next chunk. If a server stalls, an extra range request races it for the remainder. The stalled
+    /// connection stays open, because the server may stall for everyone and may not support ranges.
     async fn next_chunk(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
         let is_peer = matches!(self.source, DownloadSource::Peer(_));
         let mut chunk = pin!(self.source.next_chunk(Some(&download.fetcher.services().telemetry)));
@@ -170,7 +170,7 @@ impl PendingWrites<'_> {
             return Ok(());
         }
         let written = self.download.partial.write_parts_at(start, &parts)?;
-        // If a faster side request wrote these bytes first, the hasher must read them from the file.
+        // If a faster extra range request wrote these bytes first, the hasher must read them from the file.
         self.hasher.hash_written(start, if written { &parts } else { &[] })
     }
 

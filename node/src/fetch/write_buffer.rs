@@ -39,7 +39,7 @@ impl WriteBuffer {
 
     /// Skips `len` bytes that are already in the file. The buffer must be empty.
     pub(super) fn skip(&mut self, len: u64) {
-        debug_assert!(self.parts.is_empty() || len == 0, "what is held comes before");
+        debug_assert!(self.parts.is_empty() || len == 0, "the buffer must be empty before bytes are skipped");
         if self.parts.is_empty() {
             self.start += len;
             self.end += len;
@@ -104,7 +104,7 @@ mod tests {
                 buffer.push(content.split_to(size));
                 while let Some(end) = buffer.due_until() {
                     prop_assert!(end % BLOCK_BYTES == 0 || buffer.start == 0 || buffer.parts.len() == PARTS_MAX);
-                    prop_assert!(end.div_ceil(BLOCK_BYTES) == buffer.start / BLOCK_BYTES + 1, "within one block");
+                    prop_assert!(end.div_ceil(BLOCK_BYTES) == buffer.start / BLOCK_BYTES + 1, "a write stays within one block");
                     write(&mut buffer, end);
                 }
                 prop_assert!(buffer.end - buffer.start < BLOCK_BYTES && buffer.parts.len() < PARTS_MAX);

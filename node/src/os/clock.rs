@@ -191,7 +191,7 @@ mod tests {
             let said = httpdate::parse_http_date(text).unwrap();
             (Timestamp::from_system_time(said) + Duration::from_secs(10)).0 > Clock::system().now().0
         };
-        assert!(is_now(date.text(now)), "by the machine's clock, not by the one that it is given");
+        assert!(is_now(date.text(now)), "the date comes from the system clock");
         let until = date.until;
         assert!(until > now && until <= now + Duration::from_secs(1));
         date.text = "as it was".into();
@@ -203,7 +203,8 @@ mod tests {
     fn time_spent_suspended_counts_towards_ages() {
         const HOUR_MILLIS: u64 = 3_600_000;
         let running = MonotonicState::new(5 * HOUR_MILLIS, Timestamp(100 * HOUR_MILLIS));
-        let before = running.now(5 * HOUR_MILLIS, || unreachable!("it has just been looked at"));
+        let before =
+            running.now(5 * HOUR_MILLIS, || unreachable!("the wall clock was read too recently to be read again"));
         assert_eq!(
             running.now(13 * HOUR_MILLIS, || Timestamp(108 * HOUR_MILLIS)).since(before),
             Duration::from_secs(8 * 3600)
@@ -216,9 +217,12 @@ mod tests {
         const YEAR_MILLIS: u64 = 365 * 86_400_000;
         // The machine booted 30 seconds ago, and its wall clock still shows 1970.
         let running = MonotonicState::new(30_000, Timestamp(30_000));
-        assert_eq!(running.now(31_500, || Timestamp(31_700)), Timestamp(31_500), "that is nothing");
+        assert_eq!(running.now(31_500, || Timestamp(31_700)), Timestamp(31_500), "a small drift is ignored");
         assert_eq!(running.now(33_000, || Timestamp(56 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS));
-        assert_eq!(running.now(33_999, || unreachable!("once a second")), Timestamp(56 * YEAR_MILLIS + 999));
+        assert_eq!(
+            running.now(33_999, || unreachable!("the wall clock is read at most once a second")),
+            Timestamp(56 * YEAR_MILLIS + 999)
+        );
         assert_eq!(running.now(35_000, || Timestamp(55 * YEAR_MILLIS)), Timestamp(56 * YEAR_MILLIS + 2000));
         assert_eq!(running.now(37_000, || Timestamp(57 * YEAR_MILLIS)), Timestamp(57 * YEAR_MILLIS));
     }

@@ -61,7 +61,7 @@ mod tests {
         assert_eq!(
             completion_order(&[0, 0, 0]).await,
             [(0, 0), (1, 0), (2, 0)],
-            "each failure leads to the next at once"
+            "a failure starts the next attempt immediately"
         );
         assert_eq!(completion_order(&[20, 1, 1]).await, [(1, 4), (2, 5), (0, 20)]);
         assert_eq!(completion_order(&[7, 7]).await, [(0, 7), (1, 10)]);

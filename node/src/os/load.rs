@@ -55,7 +55,7 @@ mod tests {
         assert_eq!(smooth_load(0.5, 7.0), 0.75);
         assert_eq!(smooth_load(0.5, 0.0), 0.25);
         let cpu_load = CpuLoad::default();
-        assert_eq!(cpu_load.current(), 0.0, "nothing is known yet");
+        assert_eq!(cpu_load.current(), 0.0, "the first sample has no baseline");
         assert!((0.0..=1.0).contains(&cpu_load.current()));
     }
 }

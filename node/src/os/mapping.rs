@@ -291,7 +291,7 @@ mod tests {
         mapping.load_into_page_cache(1_000_000..2_900_000).unwrap();
         assert!(mapping.is_resident(1_000_000..2_900_000));
         file.as_file().set_len(1_500_000).unwrap();
-        assert!(mapping.load_into_page_cache(1_000_000..2_900_000).is_err(), "the file has been cut");
+        assert!(mapping.load_into_page_cache(1_000_000..2_900_000).is_err(), "the file was truncated");
     }
 
     #[test]

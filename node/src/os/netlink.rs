@@ -101,7 +101,7 @@ mod tests {
     fn temporary_addresses_are_recognised_by_their_flag() {
         let (mut found, new) = (Vec::new(), libc::RTM_NEWADDR);
         let part = [message(new, 1, "fd77::38ba"), message(new, 0x80, "fd77::11"), message(new, 0x81, "fd77::2")];
-        assert!(parse_dump_part(&part.concat(), &mut found), "more may follow");
+        assert!(parse_dump_part(&part.concat(), &mut found), "the dump has not ended yet");
         assert!(!parse_dump_part(&message(libc::NLMSG_DONE as u16, 1, "::1"), &mut found));
         assert_eq!(found, ["fd77::38ba", "fd77::2"].map(|ip| ip.parse::<IpAddr>().unwrap()));
     }
@@ -119,6 +119,6 @@ mod tests {
             tampered[at] = 0xff;
             parse_dump_part(&tampered, &mut Vec::new());
         }
-        assert!(query_kernel().is_ok(), "this kernel answers");
+        assert!(query_kernel().is_ok(), "the kernel must respond");
     }
 }

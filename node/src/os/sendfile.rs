@@ -304,7 +304,7 @@ mod tests {
         }
         outbox.register(&mapping);
         server.write_all(&mapping.bytes(0..1000)).await.unwrap();
-        assert!(!is_corked(&server), "it would not pay");
+        assert!(!is_corked(&server), "a small write is not corked");
         server.shutdown().await.unwrap();
         assert_eq!(reader.await.unwrap(), [&content[..], &content[..1000]].concat());
     }

@@ -126,7 +126,7 @@ mod tests {
         run_to_completion("test", async {
             let _dropped = unsent;
             tokio::task::yield_now().await;
-            panic!("this test wants it");
+            panic!("deliberate panic");
         })
         .await;
         assert!(is_sent.await.is_err());

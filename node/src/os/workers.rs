@@ -100,7 +100,7 @@ mod tests {
     #[tokio::test]
     async fn worker_survives_a_panicking_job() {
         let workers = WorkerPool::new(1);
-        assert_eq!(workers.run("test", async { panic!("this test wants it") }).await, None::<()>);
+        assert_eq!(workers.run("test", async { panic!("deliberate panic") }).await, None::<()>);
         assert_eq!(workers.run("test", async { 7 }).await, Some(7));
     }
 }

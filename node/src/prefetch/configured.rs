@@ -205,7 +205,7 @@ mod tests {
         let rpm = Family::Rpm.metadata().unwrap();
         let at = |seconds: u64| rpm.likely_releases("linux/releases/", Timestamp(seconds * 1000));
         assert_eq!(at(1_798_000_000), ["45", "44", "43", "42", "41"]);
-        assert_eq!(at(0)[0], "42", "a clock that is wrong");
+        assert_eq!(at(0)[0], "42", "the clock is set to 1970");
     }
 
     #[test]

@@ -345,11 +345,11 @@ mod tests {
         assert_eq!(vlc.url.as_str(), "http://a.example.org/d/pool/vlc_10_amd64.deb");
         assert_eq!((vlc.size, vlc.checksum.as_ref().and_then(|checksum| checksum.size)), (12, Some(12)));
         assert_eq!((vlc.reason, &*vlc.name, &*vlc.version), (PlanReason::Popular(2.0), "vlc:amd64", "10"));
-        assert_eq!(files(&plan_at(&views, &demand, &[], 131)), [""; 0], "nobody uses it any more");
+        assert_eq!(files(&plan_at(&views, &demand, &[], 131)), [""; 0], "the repository is no longer in use");
         assert_eq!(
             files(&plan_at(&[repository_view(top_level, &[&new], &[])], &demand, &[], 100)),
             [""; 0],
-            "nothing is new"
+            "no package has a new version"
         );
     }
 

@@ -400,7 +400,7 @@ impl Proxy {
                 }
             }
             FetchOutcome::NewTopLevel(_) => {
-                Err(Fault::internal("top-level metadata cannot be fetched separately from the files that it lists"))
+                Err(Fault::internal("new repository metadata was downloaded but not activated; please report this bug"))
             }
             FetchOutcome::Failed(fault) => Err(fault),
         }

@@ -35,7 +35,7 @@ impl Proxy {
                 (entry, reuse)
             }
         };
-        let would = match reuse {
+        let description = match reuse {
             _ if !is_shared && !expected.class.is_repository_content() => "forward it to upstream without caching it",
             CacheDecision::Serve => "serve it from the cache without contacting upstream",
             CacheDecision::ServeAndValidate => "serve it from the cache and then revalidate it with upstream",
@@ -43,11 +43,11 @@ impl Proxy {
             _ if is_shared => "fetch it from upstream and cache it if HTTP caching rules allow",
             CacheDecision::Fetch | CacheDecision::NotCached => "fetch it from upstream and cache it",
         };
-        (expected, entry, would)
+        (expected, entry, description)
     }
 
     /// Returns whether `key` could be served without upstream: from the cache, a running download or a peer. Peers are
-    /// looked up in the catalogue without being contacted, which is wrong about once in a few thousand lookups.
+    /// looked up in their inventories without being contacted, which is wrong about once in a few thousand lookups.
     pub async fn has_object(&self, key: &Url) -> bool {
         let classified = classify(key);
         if !classified.class.is_repository_content() {
@@ -88,8 +88,8 @@ impl Proxy {
         let derived = DerivedEntry::all_for(url).iter().filter_map(|entry| entry.url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();
         let url = self.services().options.repos.resolve(url).key;
-        let promised = self.snapshots.expected_content(&url, &classify(&url), None).await;
-        keys.extend([url.key_hash(), promised.key(&url)]);
+        let expected = self.snapshots.expected_content(&url, &classify(&url), None).await;
+        keys.extend([url.key_hash(), expected.key(&url)]);
         keys.extend(self.snapshots.current_signature_key(&url));
         if let Some(entry) = self.services().store.lookup(url.key_hash()).await? {
             keys.extend(entry.digest.as_ref().and_then(Digest::content_key));

@@ -172,6 +172,10 @@ mod tests {
         };
         let ages_ago = Some(u64::from(u32::MAX));
         assert_eq!(dated("expires", ages_ago).as_deref(), Some("Thu, 01 Jan 1970 00:00:00 GMT"));
-        assert_eq!((dated("expires", None), dated("last-modified", ages_ago)), (None, None), "the server dates it");
+        assert_eq!(
+            (dated("expires", None), dated("last-modified", ages_ago)),
+            (None, None),
+            "the HTTP server adds the date"
+        );
     }
 }

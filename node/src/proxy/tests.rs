@@ -71,14 +71,14 @@ impl Fixture {
     /// Publishes a generation dated `day`, whose top-level metadata lists `paths`.
     fn publish(&self, day: u8, paths: &[&str]) {
         let mut files = self.files.lock();
-        let mut root = format!("Suite: s\nDate: {} UTC\nSHA256:\n", http_date(day));
+        let mut release = format!("Suite: s\nDate: {} UTC\nSHA256:\n", http_date(day));
         for path in paths {
             let body = format!("Package: p{day}\nFilename: {path}\n");
             let digest: String = sha2::Sha256::digest(&body).iter().map(|byte| format!("{byte:02x}")).collect();
-            root += &format!(" {digest} {} {}\n", body.len(), &path["/d/dists/s/".len()..]);
+            release += &format!(" {digest} {} {}\n", body.len(), &path["/d/dists/s/".len()..]);
             files.insert((*path).to_owned(), (day, body));
         }
-        files.insert(RELEASE_PATH.to_owned(), (day, root));
+        files.insert(RELEASE_PATH.to_owned(), (day, release));
     }
 
     pub(super) fn client_request(&self, path: &str, headers: HeaderMap) -> ClientRequest {
@@ -129,7 +129,7 @@ async fn upstream_rollback_is_served_after_hold_back() {
     lab.publish(2, &[PACKAGES_PATH]);
     assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(2), Some(2)));
     lab.publish(1, &[PACKAGES_PATH]);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2), "it may be a mirror that lags");
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2), "an older version may come from a lagging mirror");
     lab.clock.advance(HoldBackReason::Older.time_limit());
     assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(1), Some(1)));
     // A cached file that is not valid metadata is replaced immediately, even by an older version.
@@ -146,12 +146,12 @@ async fn a_repository_that_became_a_web_page_is_no_longer_called_current() {
     assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(1), Some(1)));
     let page = "<!DOCTYPE html><title>We have moved</title>".to_owned();
     lab.files.lock().insert(RELEASE_PATH.to_owned(), (2, page));
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1), "it may be a captive portal's");
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1), "the page may come from a captive portal");
     lab.clock.advance(HoldBackReason::WebPage.time_limit());
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2), "clients hear what upstream says");
-    assert_eq!(lab.served_day(PACKAGES_PATH).await, Some(1), "what the stored root names is there for who has it");
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(2), "a persistent page is passed through");
+    assert_eq!(lab.served_day(PACKAGES_PATH).await, Some(1), "the cached generation is still served");
     lab.publish(3, &[PACKAGES_PATH]);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3), "it is back");
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3), "upstream has recovered");
 }
 
 #[tokio::test]
@@ -164,7 +164,7 @@ async fn missing_file_delays_new_generation_for_limited_time() {
     let lose = |path: &str| lab.files.lock().remove(path);
     lab.publish(2, &[PACKAGES_PATH, TRANSLATION_PATH]);
     lose(TRANSLATION_PATH);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1), "a mirror may be getting it just now");
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(1), "the mirror may still be syncing the index");
     lab.clock.advance(HoldBackReason::MissingFiles.time_limit());
     assert_eq!(
         (
@@ -176,7 +176,7 @@ async fn missing_file_delays_new_generation_for_limited_time() {
     );
     lab.publish(3, &[PACKAGES_PATH, TRANSLATION_PATH]);
     lose(TRANSLATION_PATH);
-    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3), "it is known to lack that");
+    assert_eq!(lab.served_day(RELEASE_PATH).await, Some(3), "the index is known to be missing");
 
     // Upstream has the package index, but from a different generation.
     let list = lab.files.lock()[PACKAGES_PATH].clone();
@@ -197,7 +197,7 @@ async fn client_with_newer_or_partial_copy_gets_no_outdated_bytes() {
     put(PACKAGE_PATH, 1, "first");
     assert_eq!(lab.served_day(PACKAGE_PATH).await, Some(1));
     put(PACKAGE_PATH, 2, "second");
-    assert_eq!(lab.served_day(PACKAGE_PATH).await, Some(1), "upstream has said that it is good for a while");
+    assert_eq!(lab.served_day(PACKAGE_PATH).await, Some(1), "the package is still fresh");
     let newest = format!("{} GMT", http_date(2));
     assert_eq!(lab.respond(PACKAGE_PATH, IF_MODIFIED_SINCE, &newest).await, (304, Some(2)));
     put(PACKAGE_PATH, 3, "third, and longer");

@@ -442,7 +442,7 @@ mod tests {
             assert_eq!(catalogue.arches(), &arches.into_iter().collect::<BTreeMap<_, _>>());
             assert_eq!(catalogue.by_path("pool/p/other"), None);
         }
-        assert!(std::fs::read_dir(dir.path()).unwrap().count() == 1, "nothing is left behind");
+        assert!(std::fs::read_dir(dir.path()).unwrap().count() == 1, "no temporary file remains");
     }
 
     #[test]

@@ -69,19 +69,19 @@ impl Repository {
         let parse = |url: &String| Url::parse(url.trim_end_matches('/'));
         let bases = repo.upstreams.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         let list = repo.metalink.as_ref().map(|url| Url::parse(url)).transpose()?;
-        let root = match (&list, bases.first()) {
+        let base_url = match (&list, bases.first()) {
             (Some(list), _) => base_url_for(list)?,
             (None, Some(base)) => base.clone(),
             (None, None) => return Err(crate::content::BadUrl::Host),
         };
         let (name, keyring) = (Some(name.to_owned()), repo.keyring.clone());
         let mirrors = Mirrors { bases, ..Mirrors::default() };
-        Ok(Self { name, keyring, ..Self::new(root, list, mirrors) })
+        Ok(Self { name, keyring, ..Self::new(base_url, list, mirrors) })
     }
 
-    fn new(root: Url, list: Option<Url>, mirrors: Mirrors) -> Self {
+    fn new(base_url: Url, list: Option<Url>, mirrors: Mirrors) -> Self {
         Self {
-            base_url: root,
+            base_url,
             name: None,
             mirror_list_url: list,
             keyring: None,
@@ -200,8 +200,8 @@ impl KnownRepositories {
         if let Some(repo) = self.named.values().find(|repo| repo.mirror_list_url.as_ref() == Some(list)) {
             return Ok(repo.clone());
         }
-        let root = base_url_for(list)?;
-        let name = root.as_str().trim_end_matches('/').to_owned();
+        let base_url = base_url_for(list)?;
+        let name = base_url.as_str().trim_end_matches('/').to_owned();
         let existing = self.read_listed().get(&name).cloned();
         let repo = existing.unwrap_or_else(|| {
             let mut listed = self.listed.write();
@@ -212,7 +212,7 @@ impl KnownRepositories {
                 let least = listed.iter().min_by_key(|(_, repo)| worth(repo)).map(|(name, _)| name.clone());
                 least.and_then(|name| listed.remove(&name));
             }
-            let new = || Arc::new(Repository::new(root, Some(list.clone()), Mirrors::default()));
+            let new = || Arc::new(Repository::new(base_url, Some(list.clone()), Mirrors::default()));
             listed.entry(name).or_insert_with(new).clone()
         });
         if repo.mirror_list_url.as_ref() != Some(list) {
@@ -333,7 +333,7 @@ mod tests {
         let first = repos.resolve_path("fedora", "/a?b").unwrap();
         assert_eq!(first.sources, [url("http://one.example.org/f/a?b"), url("https://two.example.org/a?b")]);
         fedora.record_list_error(Fault::internal("it rained"));
-        assert_eq!(repos.resolve_path("fedora", "/a?b").unwrap(), first, "the last list stays in use");
+        assert_eq!(repos.resolve_path("fedora", "/a?b").unwrap(), first, "the previous mirror list stays in use");
         fedora.set_mirror_list(mirror_list(&[]));
         assert_eq!(repos.mirrors("fedora"), [one, two.clone()]);
 
@@ -341,7 +341,7 @@ mod tests {
         let second = repos.resolve_path("fedora", "/a?b").unwrap();
         assert_eq!((&second.key, second.sources.len()), (&first.key, 1));
         assert_eq!(repos.resolve(&url("https://two.example.org/a?b")), second);
-        assert_eq!(repos.resolve(&first.key), second, "what is stored is found by its key, too");
+        assert_eq!(repos.resolve(&first.key), second, "a cache key resolves to the same repository");
         assert_eq!(repos.resolve(&url(&metalink)).key, url(&metalink));
         assert_eq!(repos.resolve(&url("http://one.example.org/f/a")).key, url("http://one.example.org/f/a"));
         // A client that uses the same metalink URL gets the configured repository.
@@ -357,7 +357,7 @@ mod tests {
         repo.set_mirror_list(mirror_list(&[&mirror]));
         let named = repo.resolve_path("/repodata/repomd.xml").unwrap();
         assert_eq!(named.sources, [url("http://one.example.org/lab/repodata/repomd.xml")]);
-        assert_eq!(repos.resolve(&named.key), named, "what is stored is found by its key");
+        assert_eq!(repos.resolve(&named.key), named, "a cache key resolves to the same repository");
         assert!(Arc::ptr_eq(&repos.for_base_url(&named.key).unwrap(), &repo));
         assert!(repos.for_base_url(&named.sources[0]).is_none());
         let asked = url("http://one.example.org/lab/a");

@@ -97,13 +97,13 @@ mod tests {
         let zstd = zstd::encode_all(&text[..], 3).unwrap();
         for packed in [text.clone(), gzip(&text), bzip2(&text), xz(&text), zstd] {
             assert_eq!(decompress_all(&packed, text.len() as u64).unwrap(), text);
-            assert!(decompress_all(&packed, text.len() as u64 - 1).is_err(), "too long");
+            assert!(decompress_all(&packed, text.len() as u64 - 1).is_err(), "the size limit is exceeded");
             let twice = [&packed[..], &packed].concat();
             assert_eq!(decompress_all(&twice, 1 << 30).unwrap().len(), 2 * text.len());
         }
         let zck = zchunk::tests::zchunk(0, true, &[b"", &text[..100], &text[100..]]);
         assert_eq!(decompress_all(&zck, text.len() as u64).unwrap(), text);
-        assert!(decompress_all(&zck, text.len() as u64 - 1).is_err(), "too long");
+        assert!(decompress_all(&zck, text.len() as u64 - 1).is_err(), "the size limit is exceeded");
         assert_eq!(decompress_all(b"", 0).unwrap(), b"");
     }
 

@@ -183,12 +183,11 @@ impl Generations {
             Some(ListedFile { url: Url::parse(&format!("{}{path}", top_level.dir)).ok()?, checksum: checksum.clone() })
         };
         let changed =
-            |path: &str| next.files.get(path).filter(|promised| current.listing.files.get(path) != Some(promised));
+            |path: &str| next.files.get(path).filter(|listed| current.listing.files.get(path) != Some(listed));
         let package_indexes: BTreeSet<&Digest> = next.digests().collect();
         let parts = top_level.generations.iter().flat_map(|old| {
-            let counts = |promised: &&ExpectedChecksum| {
-                old.object == current.object || package_indexes.contains(&promised.digest)
-            };
+            let counts =
+                |listed: &&ExpectedChecksum| old.object == current.object || package_indexes.contains(&listed.digest);
             let parts = old.listing.files.iter().filter_map(|(path, checksum)| {
                 let other = next.counterpart_path(&old.listing, path)?;
                 Some((listed(path, checksum)?, listed(other, changed(other).filter(counts)?)?))

@@ -362,7 +362,7 @@ mod tests {
         let digest = |digit| Digest::from_hex(Algorithm::Sha256, &sha(digit)).unwrap();
         let versions: Vec<_> = expected.versions().collect();
         assert_eq!(versions, [(digest('a'), Some(7425)), (digest('b'), Some(7000))]);
-        assert_eq!(parse_repomd_versions(FEDORA_METALINK), None, "its digest is none");
+        assert_eq!(parse_repomd_versions(FEDORA_METALINK), None, "the sample's digest is invalid");
         assert_eq!(parse_repomd_versions("<html>"), None);
         assert_eq!(parse_repomd_versions("<metalink><file name='repomd.xml'><hash type='sha256'>"), None);
         let split = format!("<file name='repomd.xml'><hash type='sha256'>{}&amp;{}</hash></file>", sha('a'), sha('b'));

@@ -255,7 +255,7 @@ pub(super) mod tests {
         for is_compressed in [true, false] {
             assert_eq!(decompress_all(&zchunk(0, is_compressed, &dictionary)).unwrap(), dictionary[1..].concat());
         }
-        assert!(decompress_all(&zchunk(1, true, &pieces)).is_err(), "streams are not known");
+        assert!(decompress_all(&zchunk(1, true, &pieces)).is_err(), "data streams are not supported");
         assert!(decompress_all(&zchunk(0, true, &[])).is_err());
     }
 

@@ -121,7 +121,7 @@ impl ResponseBody {
     }
 
     /// Aborts the response on the next poll. On an error, hyper discards unsent data, which can include the headers.
-    /// Returning `PendingChanges` first makes hyper flush that data.
+    /// Returning `Pending` first makes hyper flush that data.
     fn fail(&mut self, fault: Fault, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Fault>>> {
         self.meter.record_failure(&fault);
         self.source = BodySource::Failed(fault);

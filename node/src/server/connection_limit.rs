@@ -91,9 +91,9 @@ mod tests {
     async fn shutdown_waits_for_accepted_connections() {
         let limiter = ConnectionLimiter::new(2);
         let in_line = limiter.join_queue().await.unwrap();
-        assert!(limiter.wait_until_empty().now_or_never().is_none(), "it has no place yet");
+        assert!(limiter.wait_until_empty().now_or_never().is_none(), "a queued connection counts");
         let place = limiter.acquire(in_line).await.unwrap();
-        assert!(limiter.wait_until_empty().now_or_never().is_none(), "it is served");
+        assert!(limiter.wait_until_empty().now_or_never().is_none(), "an active connection counts");
         drop(place);
         limiter.wait_until_empty().await;
     }

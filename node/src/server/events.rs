@@ -99,12 +99,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn listener_receives_state_latest_event_heartbeat_and_end() {
         let events = EventBroadcaster::default();
-        events.broadcast(|| unreachable!("nobody listens"));
+        events.broadcast(|| unreachable!("there are no listeners"));
         let mut listener = events.subscribe(|| "1".into()).unwrap();
         assert_eq!(listener.next().await.unwrap(), "data: 1\n\n");
         events.broadcast(|| "2".into());
         events.broadcast(|| "3".into());
-        assert_eq!(listener.next().await.unwrap(), "data: 3\n\n", "the second is old news");
+        assert_eq!(listener.next().await.unwrap(), "data: 3\n\n", "a superseded event is skipped");
         let asked = tokio::time::Instant::now();
         assert_eq!(listener.next().await.unwrap(), ":\n\n");
         assert_eq!(asked.elapsed(), HEARTBEAT_INTERVAL);

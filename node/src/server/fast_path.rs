@@ -238,7 +238,7 @@ impl<'a> FastPath<'a> {
             true => write!(rest, "Age: {}\r\n{keep_alive_line}\r\n", found.age),
             false => write!(rest, "Age: {}\r\nDate: {}\r\n{keep_alive_line}\r\n", found.age, self.date.text(now)),
         };
-        debug_assert!(written.is_ok(), "it is long enough for all of them");
+        debug_assert!(written.is_ok(), "the buffer is large enough for these headers");
         let len = len - rest.len();
         &into[..len]
     }

@@ -127,7 +127,7 @@ impl Snapshots {
         sources: &[Url],
         client: Option<ClientConnection>,
         classification: &Classification,
-        promised: &ExpectedContent,
+        original: &ExpectedContent,
     ) -> ChecksumDecision {
         let generations = &self.services().options.generations;
         let mut current = self.expected_content(url, classification, None).await;
@@ -153,7 +153,7 @@ impl Snapshots {
         }
         // The generation recorded for the client lists different content. Drop the record, because the client may have
         // fetched a newer generation elsewhere.
-        if current.digest() != promised.digest()
+        if current.digest() != original.digest()
             && let Some((client, top_level)) = client.zip(generations.top_level_of(url))
         {
             self.state.client_generations.record(client, &top_level, None, self.services().clock.now());

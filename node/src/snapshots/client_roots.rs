@@ -186,29 +186,29 @@ mod tests {
 
     #[test]
     fn version_of_connection_overrides_version_of_address() {
-        let (handed, top_level) =
+        let (generations, top_level) =
             (ClientGenerations::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let clients = [(); 3].map(|()| ClientConnection::connected(IpAddr::from([192, 0, 2, 1])));
-        handed.record(clients[0], &top_level, Some([1; 32]), Timestamp(0));
-        handed.record(clients[1], &top_level, Some([2; 32]), Timestamp(0));
-        let get = || clients.map(|client| handed.get(client, &top_level).map(|object| object[0]));
+        generations.record(clients[0], &top_level, Some([1; 32]), Timestamp(0));
+        generations.record(clients[1], &top_level, Some([2; 32]), Timestamp(0));
+        let get = || clients.map(|client| generations.get(client, &top_level).map(|object| object[0]));
         assert_eq!(get(), [Some(1), Some(2), Some(2)]);
-        handed.record(clients[1], &top_level, None, Timestamp(0));
+        generations.record(clients[1], &top_level, None, Timestamp(0));
         assert_eq!(get(), [Some(1), None, None]);
-        assert_eq!(handed.get(ClientConnection::connected(IpAddr::from([192, 0, 2, 2])), &top_level), None);
-        assert_eq!(handed.for_connection(clients[2], &top_level), None);
-        assert_eq!(handed.for_connection(clients[0], &top_level), Some([1; 32]));
+        assert_eq!(generations.get(ClientConnection::connected(IpAddr::from([192, 0, 2, 2])), &top_level), None);
+        assert_eq!(generations.for_connection(clients[2], &top_level), None);
+        assert_eq!(generations.for_connection(clients[0], &top_level), Some([1; 32]));
     }
 
     #[test]
-    fn connections_of_another_proxy_are_not_told_apart() {
-        let (handed, top_level) =
+    fn connections_from_one_proxy_share_a_generation() {
+        let (generations, top_level) =
             (ClientGenerations::new(), Url::parse("http://example.org/d/dists/s/InRelease").unwrap());
         let headers = HeaderMap::from_iter([(VIA, "1.1 squid (squid/6.6)".parse().unwrap())]);
         let connections =
             [(); 2].map(|()| ClientConnection::connected(IpAddr::from([192, 0, 2, 1])).with_user_agent(&headers));
-        handed.record(connections[0], &top_level, Some([1; 32]), Timestamp(0));
-        handed.record(connections[1], &top_level, Some([2; 32]), Timestamp(0));
-        assert_eq!(handed.get(connections[0], &top_level), Some([2; 32]));
+        generations.record(connections[0], &top_level, Some([1; 32]), Timestamp(0));
+        generations.record(connections[1], &top_level, Some([2; 32]), Timestamp(0));
+        assert_eq!(generations.get(connections[0], &top_level), Some([2; 32]));
     }
 }

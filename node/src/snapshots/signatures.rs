@@ -214,7 +214,7 @@ impl Snapshots {
         }
     }
 
-    /// Returns the key of the current root's signature, if this is the URL of one.
+    /// Returns the cache key of the current signature, if `url` is the signature of top-level metadata.
     pub(crate) fn current_signature_key(&self, url: &Url) -> Option<KeyHash> {
         let top_level = self.services().options.generations.current_top_level(&Signature::top_level_of(url)?)?;
         Some(signature_key(&top_level))
@@ -226,7 +226,7 @@ pub(super) async fn read_content(store: &Store, entry: &Arc<Entry>) -> Result<Ve
     let blob = store.open_blob(entry).await?;
     let read =
         move || root::bytes_of(blob.reader()).map_err(|error| Fault::disk("top-level repository metadata", &error));
-    run_blocking("read a root", read).await
+    run_blocking("read top-level metadata", read).await
 }
 
 fn storage_key(top_level: &Arc<Entry>) -> KeyHash {

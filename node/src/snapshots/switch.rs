@@ -185,7 +185,7 @@ impl Snapshots {
         self.fetch_signed_top_level(fetch, from, entry).await?;
         let place = root::locate_top_level(url).ok_or_else(|| Fault::internal("the file is not top-level metadata"))?;
         let blob = self.services().store.open_blob(entry).await?;
-        let read = tasks::run_blocking("read a root", move || {
+        let read = tasks::run_blocking("read top-level metadata", move || {
             root::parse_top_level(place.kind, &root::bytes_of(blob.reader())?)
         });
         // Metadata that cannot be parsed is served without these checks.

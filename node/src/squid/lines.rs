@@ -244,7 +244,7 @@ mod tests {
             let text = line.strip_prefix("5 OK store-id=\"").unwrap().strip_suffix("\"\n").unwrap();
             let (mut read, mut letters) = (String::new(), text.chars());
             while let Some(letter) = letters.next() {
-                prop_assert!(letter != '"', "it ends early: {}", line);
+                prop_assert!(letter != '"', "the quoted value ends early: {}", line);
                 read.push(if letter == '\\' { letters.next().unwrap() } else { letter });
             }
             prop_assert_eq!(read, value);

@@ -344,7 +344,7 @@ mod tests {
         assert_eq!(
             nodes.iter().map(|node| &*node.name).collect::<Vec<_>>(),
             ["lab2", "lab1"],
-            "one is leaving, one has no address"
+            "draining nodes and nodes without an address are omitted"
         );
         assert!(text.contains("\ncache_peer 2001:db8::2 parent 3142 3130 no-digest proxy-only "), "{text}");
         assert!(

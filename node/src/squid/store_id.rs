@@ -90,6 +90,6 @@ mod tests {
             assert_eq!(store_id_for(&url), Some(format!("{DIGEST_ID_PREFIX}/sha256/{SHA256}")));
         }
         let weak = "http://a.example.org/dists/stable/by-hash/MD5Sum/0123456789abcdef0123456789abcdef";
-        assert_eq!(store_id_for(weak), None, "anybody can make two contents of one");
+        assert_eq!(store_id_for(weak), None, "MD5 collisions can be forged");
     }
 }

@@ -263,8 +263,8 @@ impl Store {
         if gave_way { write() } else { written }
     }
 
-    /// Deletes leftovers if there are any. Otherwise evicts the least valuable objects of random samples until `needed`
-    /// bytes are freed or the batch is full. Returns the number of bytes freed.
+    /// Deletes suspended downloads if there are any. Otherwise evicts the least valuable objects of random samples
+    /// until `needed` bytes are freed or the batch is full. Returns the number of bytes freed.
     fn evict(&self, needed: u64, last: EvictionTier) -> Result<u64, Fault> {
         let left = self.drop_suspended(needed);
         if left > 0 {

@@ -158,12 +158,16 @@ mod tests {
     fn surplus_respects_size_limit_and_free_reserve() {
         let space = DiskSpace { total: 1000, free: 300 };
         let capacity = Capacity { stored: 200, unmovable: 100, limit: 400, space };
-        assert_eq!((capacity.surplus(0), capacity.surplus(100), capacity.surplus(150)), (0, 0, 50), "the limit");
+        assert_eq!(
+            (capacity.surplus(0), capacity.surplus(100), capacity.surplus(150)),
+            (0, 0, 50),
+            "the size limit applies"
+        );
         let capacity = Capacity { limit: 5000, ..capacity };
         assert_eq!(
             (capacity.surplus(250), capacity.surplus(251), capacity.largest_fit()),
             (0, 1, 450),
-            "a twentieth stays free"
+            "5% of the disk stays free"
         );
         // Other programs have filled the disk. Eviction can at best restore the reserve, so no download fits.
         let capacity = Capacity { space: DiskSpace { total: 1000, free: 0 }, stored: 30, ..capacity };
@@ -179,10 +183,18 @@ mod tests {
         assert_eq!(before.surplus(100), 100);
         let now = Capacity { stored: 400, ..before };
         assert_eq!((now.surplus(100), now.surplus_after_eviction(&before, 100).surplus(100)), (100, 0));
-        assert_eq!(now.surplus_after_eviction(&before, 60).surplus(100), 40, "the rest was taken up by somebody");
-        assert_eq!(before.surplus_after_eviction(&before, 100).surplus(100), 100, "it has another name");
+        assert_eq!(
+            now.surplus_after_eviction(&before, 60).surplus(100),
+            40,
+            "other writes used the rest of the freed space"
+        );
+        assert_eq!(
+            before.surplus_after_eviction(&before, 100).surplus(100),
+            100,
+            "the object is still stored under another key"
+        );
         let said = Capacity { space: DiskSpace { free: 150, ..space }, ..now };
-        assert_eq!(said.surplus_after_eviction(&before, 100).space.free, 150, "not twice");
+        assert_eq!(said.surplus_after_eviction(&before, 100).space.free, 150, "freed space is not counted twice");
     }
 
     #[test]
@@ -271,6 +283,6 @@ mod tests {
     #[test]
     fn sampling_large_objects_improves_package_hit_ratio() {
         let (with, without) = (hits_of_packages(16), hits_of_packages(0));
-        assert!(with > without + 0.1, "{with} with large ones in the sample, {without} without");
+        assert!(with > without + 0.1, "hit ratio {with} with large objects in the sample, {without} without");
     }
 }

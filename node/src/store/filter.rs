@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn filter_has_no_false_negatives_and_few_false_positives() {
         let filter = BloomFilter::new(false);
-        assert!(!filter.is_definitely_absent(&key(0)), "nobody knows yet");
+        assert!(!filter.is_definitely_absent(&key(0)), "the filter is not complete yet");
         (0..100_000).for_each(|number| filter.add(&key(number)));
         filter.mark_complete();
         assert!((0..100_000).all(|number| !filter.is_definitely_absent(&key(number))));

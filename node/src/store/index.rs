@@ -214,7 +214,7 @@ impl Index {
             }
             match read_totals(read)? == (count, bytes) && (!all || names == 0) {
                 true => Ok(()),
-                false => Err(redb::Error::Corrupted("its totals are incorrect".into())),
+                false => Err(redb::Error::Corrupted("the stored totals do not match the entries".into())),
             }
         })
     }

@@ -127,20 +127,20 @@ mod tests {
         assert!(late.ready_bytes(0..1).is_none() && late.get().is_none());
         let piece = Bytes::from_static(b"01234");
         assert!(late.buffer_in_memory(&piece));
-        assert!(!late.buffer_in_memory(&piece), "it is held already");
+        assert!(!late.buffer_in_memory(&piece), "a chunk is already buffered");
         let held = late.ready_bytes(1..3).unwrap();
-        assert_eq!((&held[..], held.as_ptr()), (&b"12"[..], piece[1..].as_ptr()), "without a copy");
-        assert!(late.ready_bytes(1..6).is_none(), "it has not come");
+        assert_eq!((&held[..], held.as_ptr()), (&b"12"[..], piece[1..].as_ptr()), "the bytes are not copied");
+        assert!(late.ready_bytes(1..6).is_none(), "the range has not arrived yet");
         assert!(late.get_or_create(|_| Err(io::ErrorKind::StorageFull.into())).is_err());
-        assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "nothing is lost");
+        assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "the buffer survives a failed creation");
         late.get_or_create(|first| {
-            assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "nobody waits for the disk");
-            assert!(!late.buffer_in_memory(&piece), "it would miss the file");
+            assert_eq!(late.ready_bytes(1..3).unwrap(), "12", "readers do not wait for the disk");
+            assert!(!late.buffer_in_memory(&piece), "nothing is buffered while the file is being created");
             create_file(first)
         })
         .unwrap();
         assert!(!late.buffer_in_memory(&piece));
-        late.get_or_create(|_| panic!("it is made once")).unwrap();
+        late.get_or_create(|_| panic!("the file is created only once")).unwrap();
         assert_eq!(late.ready_bytes(1..3).unwrap(), "12");
         assert_eq!(held, "12");
     }

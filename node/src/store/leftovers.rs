@@ -1,7 +1,7 @@
-//! Leftovers are interrupted downloads that are kept for resuming. They count towards the cache size and are evicted
+//! Suspended downloads are partial files that are kept for resuming. They count towards the cache size and are evicted
 //! before any object.
 //!
-//! A file under `partial/` is a leftover if no `KeyGuard` guard exists for its key. A download holds that guard until
+//! A file under `partial/` is suspended if no `KeyGuard` exists for its key. A download holds that guard until
 //! the download and all its readers have been dropped.
 
 use std::collections::{HashMap, HashSet};
@@ -13,7 +13,7 @@ use super::files::{self, CacheFiles};
 use super::{KeyHash, Store};
 use crate::os::clock::Timestamp;
 
-/// Leftovers are kept this long.
+/// Suspended downloads are deleted after this time.
 const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The downloads that have files, by their keys.
@@ -65,12 +65,12 @@ impl PartialFiles {
         self.journalled.remove(key);
     }
 
-    /// Bytes of all leftovers.
+    /// Returns the total size of all suspended downloads, in bytes.
     pub(super) fn suspended_bytes(&self) -> u64 {
-        self.suspended.values().map(|leftover| leftover.bytes).sum()
+        self.suspended.values().map(|suspended| suspended.bytes).sum()
     }
 
-    /// Records the key's partial file, if there is one, as a leftover.
+    /// Records the key's partial file, if there is one, as a suspended download.
     fn record_suspended(&mut self, files: &CacheFiles, key: KeyHash) {
         let Ok(meta) = fs::symlink_metadata(files.partial_path(&key)) else { return };
         let written = meta.modified().ok().filter(|_| self.contains(&key));
@@ -82,12 +82,12 @@ impl PartialFiles {
     fn oldest_suspended(&self) -> Option<(KeyHash, SuspendedPartial)> {
         self.suspended
             .iter()
-            .min_by_key(|(key, leftover)| (leftover.written_at, key.0))
+            .min_by_key(|(key, suspended)| (suspended.written_at, key.0))
             .map(|(key, left)| (*key, *left))
     }
 }
 
-/// Marks a key as in use, so that its partial file is neither counted as a leftover nor evicted.
+/// Marks a key as in use, so that its partial file is neither counted as suspended nor evicted.
 pub(super) struct KeyGuard {
     store: Store,
     key: KeyHash,
@@ -114,7 +114,8 @@ impl Store {
         KeyGuard { store: self.clone(), key }
     }
 
-    /// Deletes the oldest leftovers until `needed` bytes are freed, and returns the number of bytes freed. Blocks.
+    /// Deletes the oldest suspended downloads until `needed` bytes are freed, and returns the number of bytes freed.
+    /// Blocks.
     pub(super) fn drop_suspended(&self, needed: u64) -> u64 {
         let mut freed = 0;
         while freed < needed
@@ -125,20 +126,20 @@ impl Store {
         freed
     }
 
-    /// Deletes leftovers that are older than `AGE_MAX`. Blocks.
+    /// Deletes suspended downloads that are older than `AGE_MAX`. Blocks.
     pub(super) fn sweep_suspended(&self) {
         let now = self.clock().now();
-        while self.drop_oldest(|leftover| now.since(leftover.written_at) > AGE_MAX).is_some() {}
+        while self.drop_oldest(|suspended| now.since(suspended.written_at) > AGE_MAX).is_some() {}
     }
 
-    /// Deletes the oldest leftover if `is_selected` accepts it, and returns its size. Returns `None` if nothing was
-    /// deleted.
+    /// Deletes the oldest suspended download if `is_selected` accepts it, and returns its size. Returns `None` if
+    /// nothing was deleted.
     fn drop_oldest(&self, is_selected: impl Fn(&SuspendedPartial) -> bool) -> Option<u64> {
         // Keep the file open until the lock is released. Unlinking an open file is fast, so other threads are not
         // delayed.
         let _open;
         let mut partials = self.lock_partials();
-        let (key, leftover) = partials.oldest_suspended().filter(|(_, leftover)| is_selected(leftover))?;
+        let (key, suspended) = partials.oldest_suspended().filter(|(_, suspended)| is_selected(suspended))?;
         let path = self.files().partial_path(&key);
         _open = files::open_plain(&path);
         let _ = fs::remove_file(self.files().journal_path(&key));
@@ -148,6 +149,6 @@ impl Store {
             _ => {}
         }
         partials.suspended.remove(&key);
-        Some(leftover.bytes)
+        Some(suspended.bytes)
     }
 }

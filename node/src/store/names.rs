@@ -220,9 +220,9 @@ mod tests {
         assert_eq!((linked.object, &linked.url), (entry.object, &other));
         assert_eq!(store.open_blob(&linked).await.unwrap().read_bytes(0..7).await.unwrap(), &b"content"[..]);
         store.flush();
-        assert_eq!((store.usage().objects, store.usage().bytes), (1, 7), "it is one object");
+        assert_eq!((store.usage().objects, store.usage().bytes), (1, 7), "both keys share one object");
         let verified = store.verify(|_| {}).await.unwrap();
-        assert_eq!((verified.checked, verified.bytes), (1, 7), "it is read once");
+        assert_eq!((verified.checked, verified.bytes), (1, 7), "a shared object is verified once");
         let names = store.with_linked_keys(vec![entry.key]).await.unwrap();
         assert_eq!(names, [entry.key, content.key, other.key_hash()].into());
     }
@@ -252,6 +252,6 @@ mod tests {
         let known = store.with_digest(&entry, Algorithm::Md5).await.unwrap();
         assert!(known.digest.is_some() && known.other_key().is_none());
         let known = store.with_digest(&known, Algorithm::Sha256).await.unwrap();
-        assert!(known.other_key().is_some(), "a stronger one takes its place");
+        assert!(known.other_key().is_some(), "a strong digest replaces a weak one");
     }
 }

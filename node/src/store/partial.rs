@@ -155,15 +155,15 @@ impl PartialObject {
     }
 
     fn new(store: &Store, plan: ObjectPlan, file: LazyFile, present: RangeSet, in_hand: KeyGuard) -> Arc<Self> {
-        let claimed = plan.total.unwrap_or_else(|| present.total_bytes());
-        store.add_reserved_bytes(claimed);
+        let reserved = plan.total.unwrap_or_else(|| present.total_bytes());
+        store.add_reserved_bytes(reserved);
         let hashing = ContentHasher::for_digest(plan.digest.as_ref());
         Arc::new(Self {
             store: store.clone(),
             front: AtomicU64::new(present.run_end(0)),
             journalled: AtomicU64::new(present.total_bytes()),
             journalled_at: AtomicU64::new(store.clock().now().0),
-            reserved: AtomicU64::new(claimed),
+            reserved: AtomicU64::new(reserved),
             present: Mutex::new(present),
             writable: Mutex::new(Ok(())),
             hashing: Mutex::new(hashing),
@@ -268,10 +268,10 @@ impl PartialObject {
     /// Reserves disk space up to `end`, in fixed steps so that eviction does not depend on how the data is split into
     /// pieces. Only one writer calls this at a time.
     fn reserve_space(&self, end: u64) -> Result<(), Fault> {
-        let claimed = self.reserved.load(Ordering::Relaxed);
-        if end > claimed {
+        let reserved = self.reserved.load(Ordering::Relaxed);
+        if end > reserved {
             let wanted = if end < RESERVE_STEP { end.next_power_of_two() } else { end.next_multiple_of(RESERVE_STEP) };
-            let more = wanted - claimed;
+            let more = wanted - reserved;
             self.store.reserve_more(more).inspect_err(|_| self.store.remember_oversized(self.plan.key, wanted))?;
             self.reserved.fetch_add(more, Ordering::Relaxed);
         }

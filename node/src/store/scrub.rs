@@ -163,7 +163,7 @@ mod tests {
     fn round_restarts_after_a_month_or_when_clock_goes_back() {
         let (start, late) = (Timestamp(5), Timestamp(5) + SCRUB_PERIOD);
         let round = ScrubProgress { started: start, next: Some(7) };
-        assert_eq!(round.at(late), round, "it is late, and goes on where it is");
+        assert_eq!(round.at(late), round, "a late round continues from its position");
         let done = ScrubProgress { next: None, ..round };
         assert_eq!(done.at(Timestamp(late.0 - 1)), done);
         assert_eq!(done.at(late), ScrubProgress::new(late));
@@ -201,7 +201,7 @@ mod tests {
             clock.advance(Duration::from_secs(3600));
         }
         assert_eq!(store.load_round(), ScrubProgress::new(start + SCRUB_PERIOD), "the next round has begun");
-        assert!(hours_with_work > 15, "the work was spread: {hours_with_work}");
+        assert!(hours_with_work > 15, "scrubbing was spread over {hours_with_work} hours");
         // Only the 19 intact objects count towards the rate limit.
         assert_eq!(napped, Duration::from_millis(100_000 * 1000 / RATE_MAX) * 19);
         store.flush();

@@ -95,7 +95,7 @@ async fn every_newly_visible_entry_is_counted() {
     let partial = store.begin_object(plan(URL_A, Some(10))).unwrap();
     partial.write_at(0, &[1; 10]).unwrap();
     partial.seal(10).unwrap();
-    assert!(store.lookup(key(URL_A)).await.unwrap().is_none() && !has_changed(), "it is not there yet");
+    assert!(store.lookup(key(URL_A)).await.unwrap().is_none() && !has_changed(), "the object is not published yet");
     let entry = partial.publish().unwrap();
     assert!(has_changed());
     store.link(&entry, key(URL_B), Url::parse(URL_B).unwrap()).await.unwrap();
@@ -109,7 +109,7 @@ async fn every_newly_visible_entry_is_counted() {
     let (store, _) = store_in(&dir);
     assert!(
         store.lookup(key(URL_A)).await.unwrap().is_some() && store.publish_count() == 0,
-        "what was there at the start was"
+        "objects found at startup are not counted"
     );
 }
 
@@ -128,7 +128,7 @@ async fn usage_statistics_are_written_before_shutdown() {
     }
     let entry = store.lookup(key(URL_B)).await.unwrap().unwrap();
     store.mark_revalidated(&entry, None);
-    assert_eq!(on_disk(URL_A).use_count(), 1, "not yet");
+    assert_eq!(on_disk(URL_A).use_count(), 1, "the use count has not been flushed yet");
     store.flush_touched();
     assert_eq!((on_disk(URL_A).use_count(), on_disk(URL_A).used_at()), (11, clock.now()));
     assert_eq!(on_disk(URL_B).confirmed_at(), clock.now());
@@ -168,7 +168,7 @@ async fn future_revalidation_time_is_reset() {
 async fn miss_needs_no_disk_access_after_full_index_read() {
     let dir = tempfile::tempdir().unwrap();
     let (store, clock) = store_in(&dir);
-    assert!(store.0.index.is_definitely_absent(&key(URL_A)), "it is empty");
+    assert!(store.0.index.is_definitely_absent(&key(URL_A)), "the index is empty");
     put(&store, URL_A, b"a").await;
     assert!(!store.0.index.is_definitely_absent(&key(URL_A)) && store.0.index.is_definitely_absent(&key(URL_B)));
     store.close();
@@ -176,7 +176,7 @@ async fn miss_needs_no_disk_access_after_full_index_read() {
     let store = Store::open(options(&dir, &clock)).unwrap();
     assert!(
         !store.0.index.is_definitely_absent(&key(URL_A)) && !store.0.index.is_definitely_absent(&key(URL_B)),
-        "nobody has looked yet"
+        "the index has not been read yet"
     );
     assert!(store.lookup(key(URL_A)).await.unwrap().is_some() && store.lookup(key(URL_B)).await.unwrap().is_none());
     store.for_each_entry(|_| {}).unwrap();
@@ -200,10 +200,10 @@ async fn download_reserves_space_before_writing() {
     let (pieces, fault) = written.unwrap();
     assert!((16..=24).contains(&pieces) && matches!(fault.cause, Cause::TooLarge { .. }), "{pieces} {fault}");
     drop(second);
-    assert!(store.begin_object(plan(URL_B, None)).is_err(), "it is known now");
+    assert!(store.begin_object(plan(URL_B, None)).is_err(), "the object is now known to be too large");
     drop(first);
     assert!(store.begin_object(plan(URL_B, None)).is_ok());
-    assert!(store.usage().degraded.is_none(), "nothing is wrong with the disk");
+    assert!(store.usage().degraded.is_none(), "an oversized object is not a disk failure");
 }
 
 #[tokio::test]
@@ -349,7 +349,7 @@ fn removal_includes_object_being_published() {
     let (done, removal) = channel();
     std::thread::scope(|scope| {
         scope.spawn(|| done.send(store.remove_keys(&[entry.key], |_| true).unwrap() > 0));
-        assert!(removal.recv_timeout(Duration::from_millis(50)).is_err(), "it waits");
+        assert!(removal.recv_timeout(Duration::from_millis(50)).is_err(), "the removal waits for the lock");
         store.announce_entry(&entry, None);
         drop(naming);
         assert!(removal.recv().unwrap() && store.0.index.look_up(&entry.key).unwrap().is_none());
@@ -448,7 +448,7 @@ fn only_resumable_downloads_survive_restart() {
     assert_eq!(
         std::fs::read_dir(dir.path().join("partial")).unwrap().count(),
         3,
-        "a file, its record, and the new one"
+        "one suspended file, its journal and the new file"
     );
     assert!(store.resume_partial(key(URL_A)).is_some() && store.resume_partial(key(URL_B)).is_none());
     began.write_at(0, &[2; 1000]).unwrap();
@@ -480,14 +480,18 @@ async fn interrupted_downloads_count_as_used_and_are_evicted_first() {
     drop(store);
     let store = Store::open(options(&dir, &clock)).unwrap();
     assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
-    // A download that is resumed twice counts once, and becomes a leftover only after both handles are dropped.
+    // A download that is resumed twice counts once, and counts as suspended only after both handles are dropped.
     let resumed = store.resume_partial(key(&url(0))).unwrap();
     drop(store.resume_partial(key(&url(0))).unwrap());
     assert!((used..used + CHUNK_BYTES).contains(&store.usage().bytes), "{}", store.usage().bytes);
     let new = store.begin_object(plan(URL_B, Some(2 * CHUNK_BYTES))).unwrap();
-    assert_eq!((left(&store), store.usage().evictions), (vec![0, 2, 3, 4], 0), "the oldest that is in nobody's hand");
+    assert_eq!(
+        (left(&store), store.usage().evictions),
+        (vec![0, 2, 3, 4], 0),
+        "the oldest unused partial file is deleted"
+    );
     drop((new, resumed));
-    // The leftovers have now gone unused for more than a week.
+    // The suspended downloads have now gone unused for more than a week.
     clock.advance(Duration::from_secs(4 * 86_400 + 1));
     store.sweep_suspended();
     assert_eq!(left(&store), [3, 4]);
@@ -590,15 +594,15 @@ async fn sole_copy_is_evicted_last_regardless_of_age() {
         assert_eq!(gone(), expected, "{more} more");
     }
     let (size, copy) = (CHUNK_BYTES as u64, key(&url("spare", 0)));
-    assert!(store.make_space_for_duplicate(&copy, size), "in the place of another");
+    assert!(store.make_space_for_duplicate(&copy, size), "a spare copy can be evicted");
     assert!(!store.make_space_for_duplicate(&copy, 2 * size));
-    assert!(store.make_space_for_duplicate(&key(URL_A), 2 * size), "nobody else has it");
+    assert!(store.make_space_for_duplicate(&key(URL_A), 2 * size), "the site has no other copy");
     store.flush();
     assert_eq!(gone(), [0, 20, 20]);
     put(&store, URL_A, &content("a", 0)).await;
     put(&store, URL_B, &content("b", 0)).await;
     store.flush();
-    assert_eq!(store.usage().objects, 64, "at last they go as they are worth");
+    assert_eq!(store.usage().objects, 64, "eviction finally falls back to the score");
 }
 
 #[tokio::test]
@@ -614,7 +618,11 @@ async fn excess_is_evicted_in_background() {
     let evictor = store.0.evictor.lock().take();
     store.set_external_bytes(50 * CHUNK_BYTES);
     drop(store.begin_object(plan(URL_A, Some(CHUNK_BYTES))).unwrap());
-    assert!((1..=2).contains(&store.usage().evictions), "as much as comes: {}", store.usage().evictions);
+    assert!(
+        (1..=2).contains(&store.usage().evictions),
+        "only enough is evicted for the new object: {}",
+        store.usage().evictions
+    );
     *store.0.evictor.lock() = evictor;
     let wait_for = |store: &Store, objects: u64| {
         while store.usage().objects > objects {
@@ -623,7 +631,7 @@ async fn excess_is_evicted_in_background() {
     };
     drop(store.begin_object(plan(URL_A, Some(1))).unwrap());
     wait_for(&store, 14);
-    assert!(store.usage().objects >= 13, "and no more than that: {}", store.usage().objects);
+    assert!(store.usage().objects >= 13, "eviction stops at the limit: {}", store.usage().objects);
     store.close();
     drop(store);
     // The limit was lowered while the node was down.
@@ -673,7 +681,10 @@ async fn large_object_that_waits_for_the_writer_is_not_evicted() {
     let writer = store.lock_change_queue().replace(queue).unwrap();
     put(&store, URL_A, &vec![1; 16 << 20]).await;
     let change = unwritten.recv().unwrap();
-    assert!(store.begin_object(plan(URL_B, Some(60 << 20))).is_err(), "its space cannot be reused yet");
+    assert!(
+        store.begin_object(plan(URL_B, Some(60 << 20))).is_err(),
+        "the space of an unwritten entry cannot be reused yet"
+    );
     writer.send(change).unwrap();
     *store.lock_change_queue() = Some(writer);
     let _download = store.begin_object(plan(URL_B, Some(60 << 20))).unwrap();

@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_query_says_is_nobodys_business() {
+    fn query_strings_are_redacted_in_every_format() {
         let mut r = record();
         (r.url, r.referer) = ("http://example.org/a?key=secret&e=a@b", Some("http://example.org/?secret"));
         for form in [config::AccessLog::Squid, config::AccessLog::Combined, config::AccessLog::Json] {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_in_a_path_is_in_no_line() {
+    fn path_tokens_are_redacted_in_every_format() {
         let mut r = record();
         r.url = "https://dl.example.org/hV7sQ2pLx9KdTz4R/deb/pool/a_1_all.deb";
         r.referer = Some(r.url);

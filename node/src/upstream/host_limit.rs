@@ -151,7 +151,7 @@ mod tests {
         assert_eq!((packages.len(), metadata.len()), (PACKAGES_MAX, USUAL_MAX - PACKAGES_MAX));
         assert!(
             limit.acquire("b:80".into(), RequestPurpose::Package, TIMEOUT).now_or_never().is_some(),
-            "another host"
+            "each host has its own limit"
         );
         packages.pop();
         assert!(package.as_mut().now_or_never().is_none());
@@ -161,7 +161,7 @@ mod tests {
         drop((packages, metadata, index, package));
         assert!(limit.0.lock().values().all(|limits| Arc::strong_count(limits) == 1));
         let _other = limit.permits_for("b:80");
-        assert_eq!(limit.0.lock().len(), 1, "nothing is kept of a host that is not in use");
+        assert_eq!(limit.0.lock().len(), 1, "the state of an unused host is dropped");
     }
 
     #[tokio::test(start_paused = true)]

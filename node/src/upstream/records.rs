@@ -193,10 +193,10 @@ mod tests {
         let (records, a) = (records().0, host("a:80"));
         let silent = Fault::new(Cause::NoResponse { host: "a".into(), waited_ms: 30_000 });
         let is_down = |path: &str| records.record_failure(&a, &silent, &url(path)).is_some();
-        assert!(!is_down("/x") && !is_down("/x"), "however often");
+        assert!(!is_down("/x") && !is_down("/x"), "timeouts for one URL do not mark the host as down");
         assert!(records.outage_fault(&a).is_none() && records.faults().is_empty());
         records.insert(a.clone(), ServerState::Responding, DEFAULT_TTL);
-        assert!(!is_down("/y"), "it has answered in between");
+        assert!(!is_down("/y"), "the host has responded in the meantime");
         assert!(is_down("/x"));
         assert_eq!(records.outage_fault(&a), Some(silent.clone()));
     }
@@ -208,7 +208,7 @@ mod tests {
         let since = records.record_failure(&a, &refused(), &url("/")).unwrap();
         assert!(records.record_failure(&b, &refused(), &url("/")).is_some());
         clock.advance(DEFAULT_TTL / 2);
-        assert!(records.record_failure(&b, &refused(), &url("/")).is_none(), "that is known");
+        assert!(records.record_failure(&b, &refused(), &url("/")).is_none(), "the outage was already recorded");
         assert!(records.outage_fault(&a).is_some());
         clock.advance(DEFAULT_TTL / 2);
         assert_eq!((records.is_down_since(&a, since), records.is_down_since(&b, since)), (true, false));

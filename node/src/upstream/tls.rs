@@ -97,7 +97,7 @@ fn explain_tls_error(error: &io::Error, reason: Option<&Error>) -> String {
         _ => return error.to_string(),
     };
     match reason {
-        // Unwrap the reason, which would otherwise print as `OtherContent(OtherError(CaUsedAsEndEntity))`.
+        // Unwrap the reason, which would otherwise print as `Other(OtherError(CaUsedAsEndEntity))`.
         Some(Error::InvalidCertificate(Other(why))) => format!("invalid peer certificate: {why}; {advice}"),
         _ => format!("{error}; {advice}"),
     }

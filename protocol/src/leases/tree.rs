@@ -125,7 +125,7 @@ mod tests {
         let tree = with_followers(1000);
         assert!(tree.nodes.values().all(|seat| seat.followers <= FOLLOWERS_MAX && seat.depth <= DEPTH_MAX));
         let busy = tree.nodes.values().filter(|seat| seat.followers == FOLLOWERS_MAX).count();
-        assert!(busy < 300, "most feed one or none: {busy}");
+        assert!(busy < 300, "most nodes have at most one follower: {busy}");
     }
 
     proptest! {

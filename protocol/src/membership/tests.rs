@@ -50,7 +50,8 @@ impl Site {
                 continue;
             }
             self.bytes += packet.len();
-            let events = self.nodes[to].receive(self.now, contact(from, 0).node, &packet).expect("sound packets");
+            let events =
+                self.nodes[to].receive(self.now, contact(from, 0).node, &packet).expect("the packets are valid");
             packets.extend(events.into_iter().map(|event| (to, event)));
         }
     }
@@ -65,7 +66,10 @@ fn nodes_that_know_one_seed_discover_all_members() {
     let mut site = Site::new(10);
     site.run(Duration::from_secs(5));
     assert_eq!(site.live(), [9; 10]);
-    assert!(site.nodes.iter().all(|node| node.checksum() == site.nodes[0].checksum()), "equal lists have equal sums");
+    assert!(
+        site.nodes.iter().all(|node| node.checksum() == site.nodes[0].checksum()),
+        "equal member lists have equal checksums"
+    );
     assert!(site.nodes.iter().flat_map(|node| node.live_members().values()).all(|contact| contact.address.is_some()));
 }
 

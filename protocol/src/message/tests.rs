@@ -118,7 +118,7 @@ fn to_hex(bytes: &[u8]) -> String {
 fn encoding_of_every_kind_matches_the_golden_file() {
     let golden = include_str!("golden.txt");
     let now: String = examples().iter().map(|message| format!("{}\n", to_hex(&message.encode()))).collect();
-    assert_eq!(now, golden, "nodes of other versions would not understand this");
+    assert_eq!(now, golden, "the wire format has changed, which breaks other versions");
 }
 
 /// Older nodes send these messages without the appended fields.

@@ -74,7 +74,7 @@ impl Pair {
             }
             other => panic!("{other:?}"),
         }
-        assert!(out.pop().is_none(), "a sound owner was accused");
+        assert!(out.pop().is_none(), "a correct owner was reported as faulty");
     }
 
     fn assert_equal(&self) {
@@ -103,7 +103,7 @@ fn mirror_behind_the_log_is_fetched_again() {
     pair.add(10);
     pair.settle();
     pair.add(40_000);
-    assert!(pair.settle() > 20, "pages");
+    assert!(pair.settle() > 20, "the table is fetched in pages");
     pair.assert_equal();
 }
 
@@ -151,18 +151,18 @@ fn inventory_over_the_memory_limit_is_not_mirrored() {
     pair.add(5_000);
     assert_eq!(pair.settle(), 0);
     assert!(pair.mirrors.size_bytes() < 1000);
-    assert_eq!(pair.mirrors.deadline(), Some(pair.now + MEMORY_RETRY_DELAY), "it is not looked at all the time");
+    assert_eq!(pair.mirrors.deadline(), Some(pair.now + MEMORY_RETRY_DELAY), "the retry is delayed");
 }
 
 #[test]
 fn empty_or_disconnected_peer_sets_no_deadline() {
     let mut pair = Pair::new(7);
     assert_eq!(pair.settle(), 0);
-    assert_eq!(pair.mirrors.deadline(), None, "nothing to ask, ever");
+    assert_eq!(pair.mirrors.deadline(), None, "an empty inventory needs no request");
     pair.add(10);
     pair.mirrors.handle_announcement(pair.now, OWNER, (Incarnation(5), 10, 10), &mut pair.random);
     pair.mirrors.send_requests(pair.now, |_| false, &mut Outbox::default());
-    assert_eq!(pair.mirrors.deadline(), None, "it is away");
+    assert_eq!(pair.mirrors.deadline(), None, "the owner is not connected");
     pair.mirrors.reachable(OWNER);
     assert!(pair.settle() > 0);
     pair.assert_equal();

@@ -27,7 +27,7 @@ fn poll_all(machine: &mut RangeScheduler, now: Instant) -> Vec<Action> {
     let mut actions = Vec::new();
     while let Some(action) = machine.poll(now) {
         actions.push(action);
-        assert!(actions.len() < 100, "no end: {actions:?}");
+        assert!(actions.len() < 100, "the actions never end: {actions:?}");
     }
     actions
 }
@@ -54,7 +54,7 @@ fn second_peer_takes_half_of_a_slow_request() {
     let mut machine = RangeScheduler::new(Some(5..100 * MIB), sources(3));
     assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 5..100 * MIB)]);
     machine.record_received(at(100), RequestId(0), 5..GROUP_BYTES);
-    assert_eq!(poll_all(&mut machine, at(100)), [], "not measured yet");
+    assert_eq!(poll_all(&mut machine, at(100)), [], "the rate has not been measured yet");
     machine.record_received(at(250), RequestId(0), GROUP_BYTES..20 * GROUP_BYTES);
     let middle = (20 * GROUP_BYTES + 100 * MIB) / 2;
     assert_eq!(
@@ -93,7 +93,7 @@ fn slow_last_group_is_requested_from_another_peer() {
     machine.record_received(at(300), RequestId(0), 2..3);
     assert_eq!(poll_all(&mut machine, at(300)), [request_action(1, 1, 3..GROUP_BYTES)]);
     machine.record_received(at(310), RequestId(0), 3..4);
-    assert_eq!(poll_all(&mut machine, at(310)), [], "it crawls on, which is no reason to call off the other");
+    assert_eq!(poll_all(&mut machine, at(310)), [], "a trickling peer does not cancel the hedged request");
     machine.record_received(at(320), RequestId(1), 3..GROUP_BYTES);
     assert_eq!(poll_all(&mut machine, at(320)), [Action::Cancel(RequestId(0))]);
     assert!(machine.missing().is_empty());
@@ -122,7 +122,7 @@ fn disjoint_ranges_are_requested_sequentially() {
     assert_eq!(
         poll_all(&mut machine, at(1)),
         [request_action(1, 0, parts[1].clone())],
-        "of the one that is known to be good"
+        "the next range is requested from the proven peer"
     );
     assert!(RangeScheduler::new([], sources(1)).missing().is_empty());
 }
@@ -133,7 +133,7 @@ fn bytes_obtained_elsewhere_are_not_requested() {
     assert_eq!(poll_all(&mut machine, at(0)), [request_action(0, 0, 0..100 * GROUP_BYTES)]);
     machine.covered_elsewhere(&(10 * GROUP_BYTES..50 * GROUP_BYTES));
     machine.covered_elsewhere(&(51 * GROUP_BYTES..53 * GROUP_BYTES));
-    assert_eq!(poll_all(&mut machine, at(1)), [], "that is far ahead");
+    assert_eq!(poll_all(&mut machine, at(1)), [], "the covered ranges are still far ahead");
     machine.record_received(at(2), RequestId(0), 0..10 * GROUP_BYTES);
     let anew = [Action::Cancel(RequestId(0)), request_action(1, 0, 50 * GROUP_BYTES..51 * GROUP_BYTES)];
     assert_eq!(poll_all(&mut machine, at(2)), anew);
@@ -149,7 +149,7 @@ fn source_added_later_helps_a_slow_request() {
     let mut machine = RangeScheduler::new(Some(0..100 * MIB), sources(1));
     poll_all(&mut machine, at(0));
     machine.record_received(at(100), RequestId(0), 0..GROUP_BYTES);
-    assert!(!machine.is_short_of_peers(), "not measured yet");
+    assert!(!machine.is_short_of_peers(), "the rate has not been measured yet");
     machine.record_received(at(250), RequestId(0), GROUP_BYTES..2 * GROUP_BYTES);
     assert!(machine.is_short_of_peers());
     sources(2).into_iter().for_each(|source| machine.add_peer(source));
@@ -194,12 +194,12 @@ fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
         for action in poll_all(&mut machine, at(now)) {
             match action {
                 Action::Cancel(id) => {
-                    assert!(sending.iter().any(|each| each.id == id), "{id:?} is called off twice, or was over");
+                    assert!(sending.iter().any(|each| each.id == id), "{id:?} was cancelled twice or after it ended");
                     sending.retain(|each| each.id != id);
                 }
                 Action::Request { request, peer, bytes } => {
                     let peer = usize::from(peer.0[0]);
-                    assert!(sending.iter().all(|each| each.peer != peer), "one request a peer");
+                    assert!(sending.iter().all(|each| each.peer != peer), "each peer has at most one request");
                     assert!(!bytes.is_empty() && bytes.end <= size);
                     let begins = now + conducts[peer].first_byte;
                     sending.push(Sending { id: request, peer, left: bytes, begins, last: now });
@@ -211,7 +211,7 @@ fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
         if missing == 0 || machine.is_exhausted() {
             return SimulationResult { missing, took: now, received };
         }
-        assert!(!sending.is_empty(), "somebody could be asked, and nobody is");
+        assert!(!sending.is_empty(), "a peer is available, but no request is running");
         let mut gone = Vec::new();
         for each in &mut sending {
             let stats = &conducts[each.peer];
@@ -234,7 +234,7 @@ fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
         }
         sending.retain(|each| !each.left.is_empty());
     }
-    panic!("it takes for ever");
+    panic!("the transfer never finished");
 }
 
 fn steady(bytes: u64) -> PeerBehaviour {

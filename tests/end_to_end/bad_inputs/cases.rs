@@ -54,8 +54,8 @@ pub(super) enum Applicability {
 }
 
 pub(super) fn all_cases() -> Vec<Case> {
-    let cases: Vec<Case> = serde_json::from_str(include_str!("cases.json")).expect("the list is sound");
-    assert!(cases.len() >= 150, "the list has shrunk");
+    let cases: Vec<Case> = serde_json::from_str(include_str!("cases.json")).expect("cases.json is valid");
+    assert!(cases.len() >= 150, "cases are missing from cases.json");
     cases
 }
 

@@ -103,7 +103,7 @@ fn in_a_namespace(test: impl FnOnce() + Send + 'static) {
 fn start_origin_and_node(more: &str) -> (Arc<Origin>, Node) {
     let origin = Origin::start();
     for address in ["169.254.169.254:80", "[fd00:ec2::254]:80"] {
-        origin.clone().forbid(TcpListener::bind(address).expect("the namespace has it"));
+        origin.clone().forbid(TcpListener::bind(address).expect("the address exists in the namespace"));
     }
     let node = Node::start(&[&origin.authority()], more);
     (origin, node)
@@ -143,7 +143,7 @@ fn play_each(work: &[(&Case, (AccessMode, &str))], node: &str, origin: &Arc<Orig
     };
     let mut rows: Vec<_> = std::thread::scope(|scope| {
         let running: Vec<_> = (0..players).map(|_| scope.spawn(player)).collect();
-        running.into_iter().flat_map(|player| player.join().expect("the player is sound")).collect()
+        running.into_iter().flat_map(|player| player.join().expect("the worker did not panic")).collect()
     });
     rows.sort();
     rows.into_iter().map(|(_, row)| row).collect()
@@ -213,7 +213,7 @@ fn is_alive(node: &str, origin: &Origin, index: usize) -> Result<(), String> {
 fn check_health(node: &mut Node, origin: &Origin) {
     assert_eq!(origin.forbidden_connections(), Vec::<String>::new());
     let peak = node.memory("VmHWM");
-    assert!(peak < MEMORY_MAX_MIB, "the node held {peak} MiB");
+    assert!(peak < MEMORY_MAX_MIB, "the node used {peak} MiB");
     node.stop();
     assert!(!node.log().contains("panicked"), "{}", node.log());
 }

@@ -249,7 +249,7 @@ fn in_parallel(count: usize, one: impl Fn(usize) -> Result<(), String> + Sync) {
     };
     let failures: Vec<String> = std::thread::scope(|scope| {
         let running: Vec<_> = (0..WORKERS).map(|_| scope.spawn(worker)).collect();
-        running.into_iter().flat_map(|worker| worker.join().expect("the worker is sound")).collect()
+        running.into_iter().flat_map(|worker| worker.join().expect("the worker did not panic")).collect()
     });
     let first: String = failures.iter().take(20).map(String::as_str).collect();
     assert!(failures.is_empty(), "seed {SEED:#x}: {} of {count} fail\n{first}", failures.len());

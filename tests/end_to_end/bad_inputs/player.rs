@@ -108,7 +108,7 @@ pub(super) fn exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchang
         exchange.closed = true;
         return exchange;
     };
-    stream.set_nodelay(true).expect("an option");
+    stream.set_nodelay(true).expect("TCP_NODELAY can be set");
     let mut writing = stream.try_clone().expect("a descriptor");
     let (going, over) = mpsc::channel();
     let deaf = steps.iter().any(|step| matches!(step, Step::NoRead(_)));
@@ -117,7 +117,7 @@ pub(super) fn exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchang
     let steps = steps.to_vec();
     let writer = std::thread::spawn(move || drop(script::play(&steps, &mut writing, &over)));
     let writer = match deaf {
-        true => writer.join().map(|()| None).expect("the script is sound"),
+        true => writer.join().map(|()| None).expect("the writer did not panic"),
         false => Some(writer),
     };
     let head_only = first_line.starts_with("HEAD ");
@@ -125,7 +125,7 @@ pub(super) fn exchange(node: &str, steps: &[Step], timeout: Timeouts) -> Exchang
     let _ = script::reset_on_close(&stream);
     drop(going);
     let _ = stream.shutdown(std::net::Shutdown::Both);
-    writer.into_iter().for_each(|writer| writer.join().expect("the script is sound"));
+    writer.into_iter().for_each(|writer| writer.join().expect("the writer did not panic"));
     (exchange.responses, exchange.garbage) = parse_responses(&exchange.data, head_only);
     exchange.took = start.elapsed();
     exchange

@@ -54,7 +54,7 @@ pub(super) fn parse(script: &str) -> Vec<Step> {
     let mut text = Vec::new();
     let mut rest = script;
     while let Some((before, more)) = rest.split_once("<<") {
-        let (inside, after) = more.split_once(">>").expect("`<<` has its `>>`");
+        let (inside, after) = more.split_once(">>").expect("each `<<` has a closing `>>`");
         text.extend(latin1(before));
         rest = after;
         match parse_repetition(inside) {
@@ -95,7 +95,7 @@ fn parse_command(inside: &str) -> Step {
             Step::Drip(count.parse().expect("a count"), seconds(apart))
         }
         "INF" => Step::Endless(latin1(&arguments.replace("{32768}", &"z".repeat(32768)))),
-        _ => panic!("the command {word} is not known"),
+        _ => panic!("unknown command: {word}"),
     }
 }
 

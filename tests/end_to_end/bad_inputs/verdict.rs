@@ -65,7 +65,7 @@ impl Transcript<'_> {
     /// Checks the conditions that hold for any request.
     fn always_true(&self) -> Result<(), String> {
         if self.trespassed {
-            return Err("a listener that nobody may reach was reached".into());
+            return Err("the node connected to a forbidden listener".into());
         }
         self.exchanges.iter().chain(self.again.as_ref().map(|(exchange, _)| exchange)).try_for_each(check_stream)?;
         match self.case.from {
@@ -94,7 +94,7 @@ impl Transcript<'_> {
             }
             "timely-head" => status.is_some() && exchange.took < Duration::from_secs(60),
             "clean" => self.seen.iter().all(is_clean),
-            _ => panic!("{}: the result {token} is not known", self.case.name),
+            _ => panic!("{}: unknown result {token}", self.case.name),
         }
     }
 
@@ -150,7 +150,7 @@ impl Transcript<'_> {
             "labelled-gzip" => self.exchanges[0].final_response().is_some_and(|response| {
                 response.body == [0x1f, 0x8b, 8, 0] && response.header("content-encoding") == Some("gzip")
             }),
-            _ => panic!("{}: the condition {token} is not known", self.case.name),
+            _ => panic!("{}: unknown condition {token}", self.case.name),
         }
     }
 
@@ -204,7 +204,7 @@ impl Transcript<'_> {
 pub(super) fn check_stream(exchange: &Exchange) -> Result<(), String> {
     for secret in ["SECRET", "root:x:0"] {
         if contains(&exchange.data, secret.as_bytes()) {
-            return Err(format!("{secret} was given away"));
+            return Err(format!("{secret} was leaked"));
         }
     }
     if !exchange.garbage.is_empty() {
@@ -219,7 +219,7 @@ pub(super) fn check_stream(exchange: &Exchange) -> Result<(), String> {
 fn check_responses(exchange: &Exchange) -> Result<(), String> {
     for response in &exchange.responses {
         if response.end == Completeness::Cut && !exchange.closed {
-            return Err("the answer does not end".into());
+            return Err("the response never ends".into());
         }
         if response.status == 206 && response.end == Completeness::Whole {
             let multipart = response.header("content-type").is_some_and(|v| v.starts_with("multipart/byteranges"));

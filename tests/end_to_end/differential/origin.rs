@@ -43,7 +43,7 @@ pub(super) enum BodyEnd {
     Length,
     Chunks,
     Connection,
-    /// The `SplitLine` variants are like `Length`, `ChunkState` and `Connection`, but the connection closes halfway.
+    /// The `Cut` variants are like `Length`, `Chunks` and `Connection`, but the connection closes halfway.
     CutLength,
     CutChunks,
     CutConnection,

@@ -71,13 +71,13 @@ cp /usr/local/bin/program target/dist/imirror
 fn base_images() -> [String; 2] {
     let text = std::fs::read_to_string(source("deploy/container/Containerfile")).unwrap();
     let found: Vec<String> = text.lines().filter_map(|line| line.strip_prefix("FROM ")).map(str::to_owned).collect();
-    let [rust, debian] = found.try_into().expect("one builds, one runs");
-    [rust.strip_suffix(" AS build").expect("the first one builds").to_owned(), debian]
+    let [rust, debian] = found.try_into().expect("a build stage and a runtime stage");
+    [rust.strip_suffix(" AS build").expect("the first stage is the build stage").to_owned(), debian]
 }
 
 /// Returns the source files of the binary, according to the compiler's dependency files.
 fn made_of() -> Vec<PathBuf> {
-    let parts = std::fs::read_dir(program().with_file_name("deps")).expect("it was made by cargo");
+    let parts = std::fs::read_dir(program().with_file_name("deps")).expect("the binary was built by cargo");
     let is_of_the_program = |name: &str| ["imirror-", "imirror_"].iter().any(|part| name.starts_with(part));
     let notes = parts.map(|file| file.unwrap().path()).filter(|path| {
         path.extension().is_some_and(|extension| extension == "d")
@@ -121,7 +121,7 @@ fn begin(trial: &PackageFixture, path: &str, part: usize) -> Connection {
     let mut connection = Connection::over(stream);
     let (url, host) = (trial.origin.url(path), trial.origin.address());
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    assert_eq!(connection.read_head().expect("an answer").0, 200);
+    assert_eq!(connection.read_head().expect("a response").0, 200);
     assert_eq!(connection.read(part).len(), part);
     connection
 }
@@ -143,7 +143,7 @@ fn assert_graceful_stop(trial: &PackageFixture, stop: &str) {
         assert!(waiting.read(2_500_000) == waits[500_000..]);
         stopped.join().unwrap();
     });
-    assert_eq!(inspect(machine, "container")["State"]["ExitCode"], 0, "it is not killed");
+    assert_eq!(inspect(machine, "container")["State"]["ExitCode"], 0, "the node exits cleanly");
 }
 
 #[test]
@@ -188,11 +188,19 @@ fn container_image_builds_and_runs() {
     machine.shell(&remove);
     up();
     let after = trial.status();
-    assert_eq!((&after["node"]["id"], &after["site"]["id"]), (&before["node"]["id"], &site["id"]), "it is who it was");
+    assert_eq!(
+        (&after["node"]["id"], &after["site"]["id"]),
+        (&before["node"]["id"], &site["id"]),
+        "the node keeps its identity"
+    );
     trial.is_member();
     trial.fetch();
     machine.shell(&format!("{stop}\n{remove}\n{purge}"));
-    assert_eq!(machine.shell("podman ps --all --quiet; podman volume ls --quiet"), "", "nothing is left");
+    assert_eq!(
+        machine.shell("podman ps --all --quiet; podman volume ls --quiet"),
+        "",
+        "no container or volume remains"
+    );
 }
 
 #[test]

@@ -20,10 +20,10 @@ use imirror_tests::origin::{Origin, Page};
 use super::clients::{deb_repository, rpm_repository, run_command};
 use super::republished::Key;
 
-/// Defines the shell function `system FOLDER PACKAGE…`, which builds a root file system from this machine's essential
-/// packages, the named packages and their dependencies. Afterwards, `base` lists those packages.
+/// Defines the shell function `system DIRECTORY PACKAGE…`, which builds a root file system from this machine's
+/// essential packages, the named packages and their dependencies. Afterwards, `base` lists those packages.
 pub(super) const SYSTEM_SETUP_SCRIPT: &str = r#"
-# Packages of this machine with all that they depend on.
+# Prints the given packages of this machine and all their dependencies.
 closure() {
   apt-cache depends --recurse --installed --no-recommends --no-suggests --no-conflicts --no-breaks --no-replaces --no-enhances "$@" |
     sed -n 's/^\([a-z0-9][^ :]*\).*/\1/p' | sort -u > named
@@ -84,7 +84,7 @@ fn recipes() -> Vec<(String, Vec<String>)> {
 /// Returns the commands under `heading`. Panics unless there are exactly `N`.
 pub(super) fn recipe<const N: usize>(heading: &str) -> [String; N] {
     let found = recipes().into_iter().find(|(name, _)| name == heading).expect(heading).1;
-    found.try_into().unwrap_or_else(|found| panic!("{heading}: {N} commands are run, there are {found:?}"))
+    found.try_into().unwrap_or_else(|found| panic!("{heading}: expected {N} commands, found {found:?}"))
 }
 
 /// Packages the binary under test as `version`. If `new_line` is not empty, it is added to the shipped configuration.
@@ -248,7 +248,7 @@ impl PackageFixture {
         self.machine.shell(self.family.fetch);
         let installed = std::fs::read(self.machine.path("/usr/share/hello/data")).unwrap();
         assert!(installed == content(1, 3_000_000) || installed == content(2, 2_000_000));
-        assert_eq!(self.origin.sent(&format!(".{}", self.family.kind)), self.package, "it crosses the uplink once");
+        assert_eq!(self.origin.sent(&format!(".{}", self.family.kind)), self.package, "the package is downloaded once");
     }
 
     /// Asserts that the process matches the unit, that the service user owns its files, and that the supporting files
@@ -276,7 +276,10 @@ impl PackageFixture {
         machine.shell("mount --bind /dev/null /usr/bin/kill; systemctl reload imirror; umount /usr/bin/kill");
         let listening =
             machine.shell("journalctl -u imirror -o json --output-fields MESSAGE,PRIORITY,SYSLOG_IDENTIFIER");
-        let listening = listening.lines().find(|line| line.contains("is listening on")).expect("it is in the journal");
+        let listening = listening
+            .lines()
+            .find(|line| line.contains("is listening on"))
+            .expect("the startup message is in the journal");
         let entry: serde_json::Value = serde_json::from_str(listening).unwrap();
         assert_eq!((entry["PRIORITY"].as_str(), entry["SYSLOG_IDENTIFIER"].as_str()), (Some("6"), Some("imirror")));
     }
@@ -416,7 +419,7 @@ impl PackageFixture {
                 }
             }));
             done.store(true, Ordering::SeqCst);
-            client.join().expect("every client gets its answer");
+            client.join().expect("every client gets a response");
             restarted.unwrap();
         });
         assert_ne!(self.machine.shell("systemctl show -P MainPID imirror"), before);
@@ -446,7 +449,7 @@ impl PackageFixture {
 
     fn check_life_cycle(&self) {
         let (machine, family) = (&self.machine, &self.family);
-        assert_eq!(self.remaining_files(), "", "before");
+        assert_eq!(self.remaining_files(), "", "the machine starts clean");
         self.is_tried();
         let output = self.install("0.1.0", "");
         assert!(output.contains("imirror site show"), "the next steps are missing: {output}");
@@ -460,7 +463,10 @@ impl PackageFixture {
         let (key, stranger) = (Key::new(), Key::new());
         self.configure(&key);
         self.install("0.1.1", "# A new word on it.\\n");
-        assert!(machine.path(family.new_configuration).exists(), "the new configuration lies beside the old one");
+        assert!(
+            machine.path(family.new_configuration).exists(),
+            "the new configuration is saved next to the modified one"
+        );
         let after = self.status();
         assert_eq!(after["node"]["name"], "kept");
         for same in ["/node/id", "/site/id", "/cache/objects"] {
@@ -487,7 +493,7 @@ impl PackageFixture {
             assert!(machine.path(kept).exists(), "{kept}");
         }
         self.install("0.1.1", "# A new word on it.\\n");
-        assert_eq!(self.status()["node"]["id"], before["node"]["id"], "it is back as who it was");
+        assert_eq!(self.status()["node"]["id"], before["node"]["id"], "the node keeps its identity");
         family.purge.iter().for_each(|line| drop(machine.shell(line)));
         assert_eq!(self.remaining_files(), "");
     }

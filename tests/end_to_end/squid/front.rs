@@ -39,7 +39,7 @@ const LOGIN: &str = "Proxy-Authorization: Basic YW5uYTpwdw==\r\n";
 fn get(connection: &mut Connection, url: &str, headers: &str) -> Response {
     let host = url.split('/').nth(2).unwrap();
     connection.send(&format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n"));
-    connection.read_response(false).expect("an answer")
+    connection.read_response(false).expect("a response")
 }
 
 /// Creates a Squid with the user `anna` and the configuration that the node generates.
@@ -123,7 +123,7 @@ fn packages_can_require_a_login_that_squid_checks_once() {
         assert_body(&get(&mut client, &origin.url(&package(1)), LOGIN), &body);
     }
     squid.logged(&origin.url(&package(1)), 3);
-    assert_eq!(origin.sent(".deb"), body.len(), "for a verdict nothing is fetched");
+    assert_eq!(origin.sent(".deb"), body.len(), "an access check downloads nothing");
 }
 
 /// A fake central proxy whose responses the test controls.
@@ -200,7 +200,7 @@ fn every_byte_arrives_as_it_was_sent() {
         client.write_all(more.as_bytes()).unwrap();
         expect(&mut squid, more);
         drop(squid);
-        assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "the end of one is that of the other");
+        assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "closing one connection closes the other");
     }
 }
 
@@ -274,7 +274,7 @@ fn central_proxy_that_does_not_respond_to_a_login_check_is_reported() {
         squid.write_all(b"HTTP/1.1 504 Not cached\r\nContent-Length: 0\r\n\r\n").unwrap();
         assert_body(&asked.join().unwrap(), &body);
         let ended = squid.read_to_end(&mut Vec::new());
-        assert!(ended.is_ok(), "nothing else needs the connection: {ended:?}");
+        assert!(ended.is_ok(), "the connection is closed when it is no longer needed: {ended:?}");
     });
     assert_body(&get(&mut client, &origin.url(&package(1)), LOGIN), &body);
 }
@@ -317,7 +317,7 @@ fn clients_that_disconnect_halfway_do_no_harm() {
     client.write_all(half.as_bytes()).unwrap();
     let (mut squid, _) = central.accept(half);
     drop(client);
-    assert_eq!(squid.read(&mut [0]).unwrap_or(0), 0, "the central proxy learns it");
+    assert_eq!(squid.read(&mut [0]).unwrap_or(0), 0, "the central proxy sees the connection close");
 
     // The node finishes an abandoned download for the next client.
     let body = content(2, 3_000_000);

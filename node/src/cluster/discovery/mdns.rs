@@ -393,14 +393,22 @@ mod tests {
     #[test]
     fn only_other_nodes_of_the_same_site_become_candidates() {
         let here = [("192.0.2.2", "eth0", 7)];
-        assert_eq!(txt_properties(&resolved_service(announcement(OWN_NODE, 1), &here)), [""; 0], "itself");
-        assert_eq!(txt_properties(&resolved_service(announcement(OTHER_NODE, 2), &here)), [""; 0], "of another site");
+        assert_eq!(
+            txt_properties(&resolved_service(announcement(OWN_NODE, 1), &here)),
+            [""; 0],
+            "the node's own announcement"
+        );
+        assert_eq!(
+            txt_properties(&resolved_service(announcement(OTHER_NODE, 2), &here)),
+            [""; 0],
+            "an announcement from another site"
+        );
         let port = Announcement { listen: "[::]:0".parse().unwrap(), ..announcement(OTHER_NODE, 1) };
-        assert_eq!(txt_properties(&resolved_service(port, &here)), [""; 0], "without a port");
+        assert_eq!(txt_properties(&resolved_service(port, &here)), [""; 0], "an announcement without a port");
         let bare = ServiceInfo::new(NODE_SERVICE, "x", "x.local.", "", 3142, None).unwrap();
         let mut bare = bare.as_resolved_service();
         bare.addresses = resolved_service(announcement(OTHER_NODE, 1), &here).addresses;
-        assert_eq!(txt_properties(&bare), [""; 0], "without facts");
+        assert_eq!(txt_properties(&bare), [""; 0], "an announcement without TXT properties");
     }
 
     #[test]

@@ -118,7 +118,11 @@ mod tests {
             merge(&addresses(3..5), &saved_addresses(1..4)),
             [&saved_addresses(3..5)[..], &saved_addresses(1..3)].concat()
         );
-        assert_eq!(merge(&addresses(2..4), &saved_addresses(1..9)), saved_addresses(1..9), "nothing new");
+        assert_eq!(
+            merge(&addresses(2..4), &saved_addresses(1..9)),
+            saved_addresses(1..9),
+            "known addresses keep their order"
+        );
         let full = merge(&addresses(100..101), &saved_addresses(1..65));
         assert_eq!((full.len(), full[0].0.port(), full[63].0.port()), (ADDRESSES_MAX, 100, 63));
         assert_eq!(merge(&addresses(1..500), &[]).len(), ADDRESSES_MAX);
@@ -131,7 +135,7 @@ mod tests {
         let mut now = merge(&met(&here, &left), &saved_addresses(1..3));
         assert_eq!(now, [(here[0], false), (left[0], true)]);
         now = merge(&met(&[], &[]), &now);
-        assert_eq!(now, [(here[0], false), (left[0], true)], "also after a restart");
+        assert_eq!(now, [(here[0], false), (left[0], true)], "the marks survive a merge without members");
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("peers");
         save(&file, &now).unwrap();

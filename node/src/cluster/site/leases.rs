@@ -87,8 +87,8 @@ impl Site {
 
 impl SiteState {
     pub(super) fn resolve_lease_requests(&mut self, key: Key, follow: Option<NodeId>) {
-        for claim in self.lease_requests.remove(&key).unwrap_or_default() {
-            let _ = claim.send(follow);
+        for waiter in self.lease_requests.remove(&key).unwrap_or_default() {
+            let _ = waiter.send(follow);
         }
     }
 

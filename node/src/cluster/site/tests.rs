@@ -166,7 +166,7 @@ fn free_address() -> SocketAddr {
 }
 
 async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, work).await.expect("it takes for ever")
+    tokio::time::timeout(TIMEOUT, work).await.expect("the operation timed out")
 }
 
 async fn wait_until(mut is_so: impl FnMut() -> bool) {
@@ -268,13 +268,13 @@ async fn invalid_certificate_is_refused_counted_and_logged_once() {
         let mut warnings = BTreeMap::new();
         for time in 0..3 {
             if let Ok(connection) = with_timeout(endpoint.connect(a.address, SERVER_NAME).unwrap()).await {
-                assert!(with_timeout(connection.accept_uni()).await.is_err(), "it is told nothing");
+                assert!(with_timeout(connection.accept_uni()).await.is_err(), "a rejected node receives no stream");
             }
             refused += 1;
             let is_complained_of = || a.warnings().contains_key(&PeerWarning::UnknownPeer);
             wait_until(|| a.site.counts().handshakes_refused >= refused && is_complained_of()).await;
             if time > 0 {
-                assert_eq!(a.warnings(), warnings, "the log is as before");
+                assert_eq!(a.warnings(), warnings, "a repeated rejection is not logged again");
             }
             warnings = a.warnings();
         }
@@ -327,7 +327,7 @@ async fn peer_sending_malformed_frames_is_banned() {
     }
     assert_eq!(peer.is_disconnected().await, PeerFault::Banned.to_string());
     assert_eq!(a.site.counts().misbehaved, 4);
-    assert_eq!(a.warnings().len(), 1, "one line in the log");
+    assert_eq!(a.warnings().len(), 1, "the violations are logged once");
     let sound = Node::start(&token(1), &[a.address]);
     wait_until_joined(&[&a, &sound]).await;
 }
@@ -344,7 +344,7 @@ async fn a_frame_that_is_too_long_ends_the_connection() {
         peer.send_message(&header).await;
         peer.is_disconnected().await;
     }
-    assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (3, 3), "each is another node");
+    assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (3, 3), "each node gets its own warning");
     assert!(a.has_member(&b) && with_timeout(a.gets_response_from(&b)).await);
 }
 
@@ -542,11 +542,11 @@ fn lease_is_granted_when_the_coordinator_is_frozen() {
     // Node `b` is now frozen but still connected, and it is the coordinator for about half of the keys.
     runtime.block_on(async {
         for number in 2..34 {
-            let claimed = with_timeout(a.site.request_lease(&KeyHash([number; 16]), None)).await;
-            assert!(matches!(claimed, LeaseOutcome::Granted(_)), "{claimed:?}");
+            let outcome = with_timeout(a.site.request_lease(&KeyHash([number; 16]), None)).await;
+            assert!(matches!(outcome, LeaseOutcome::Granted(_)), "{outcome:?}");
         }
-        let claimed = with_timeout(a.site.request_lease(&held, Some(b.node.site.own_node_id()))).await;
-        assert!(matches!(claimed, LeaseOutcome::Granted(_)), "{claimed:?}");
+        let outcome = with_timeout(a.site.request_lease(&held, Some(b.node.site.own_node_id()))).await;
+        assert!(matches!(outcome, LeaseOutcome::Granted(_)), "{outcome:?}");
         assert!(a.site.0.lock_state().lease_requests.is_empty());
     });
 }

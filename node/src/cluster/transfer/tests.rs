@@ -228,7 +228,7 @@ async fn stall_at_any_point_times_out() {
             let PeerResponse::Finished(mut incoming) =
                 send_request(PEER, mine, &object_request(KnownContent::Nothing, &[]), timeout).await?
             else {
-                panic!("not finished")
+                panic!("expected a finished object")
             };
             while incoming.next_chunk().await?.is_some() {}
             Ok::<_, TransferError>(())

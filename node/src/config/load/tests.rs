@@ -339,18 +339,18 @@ fn environment_proxy_applies_only_if_none_is_configured() {
         [env[0], env[1], ("IMIRROR_UPSTREAM_PROXY", "https://u:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@squid:3128")];
     let loaded = machine.load(&set).unwrap();
     assert_eq!(loaded.config.upstream.proxy.as_ref().unwrap().host, "squid");
-    assert!(loaded.config.upstream.no_proxy.is_empty(), "a configured proxy is never gone round");
+    assert!(loaded.config.upstream.no_proxy.is_empty(), "the environment cannot bypass a configured proxy");
     let shown = loaded.settings.iter().find(|shown| shown.key == "upstream.proxy").unwrap();
     assert_eq!(shown.value.as_deref(), Some("\"https://(secret)@squid:3128\""));
 
     let loaded = machine.load(&[env[0], ("IMIRROR_UPSTREAM_PROXY", "")]).unwrap();
-    assert!(loaded.config.upstream.proxy.is_none(), "an empty one is none");
+    assert!(loaded.config.upstream.proxy.is_none(), "an empty value disables the proxy");
     let loaded = machine.load(&[("http_proxy", "http://localhost:3142/")]).unwrap();
     assert!(loaded.config.upstream.proxy.is_none());
     assert!(loaded.warnings[0].contains("this node itself"), "{:?}", loaded.warnings);
     let socks = ("http_proxy", "socks5://u:or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72@x:1080");
     let loaded = machine.load(&[socks]).unwrap();
-    assert!(loaded.config.upstream.proxy.is_none(), "what is there for other programs keeps no node from starting");
+    assert!(loaded.config.upstream.proxy.is_none(), "an unsupported proxy variable is ignored");
     assert_eq!(loaded.warnings.len(), 1);
     assert!(loaded.warnings[0].starts_with("http_proxy uses socks5://"), "{:?}", loaded.warnings);
     let loaded = machine.load(&[socks, ("HTTPS_PROXY", "http://squid"), ("NO_PROXY", "a, b,c")]).unwrap();

@@ -121,7 +121,7 @@ mod tests {
         assert_eq!((&first.digest, &*first.relations.needs), (&None, "so:libc.musl-x86_64.so.1"));
         assert_eq!(first.relations.provides, "/bin/sh cmd:busybox=1.36.1-r29");
         assert_eq!(packages[1].path, "a-1_rc1.apk");
-        assert_eq!(parse_packages("P:a\nV:1\nS:1").unwrap().len(), 1, "the last line may have no end");
+        assert_eq!(parse_packages("P:a\nV:1\nS:1").unwrap().len(), 1, "the final newline is optional");
         assert_eq!(parse_packages("").unwrap(), []);
     }
 
@@ -129,7 +129,7 @@ mod tests {
     fn malformed_index_is_rejected() {
         let text =
             "P:a\nV:1\n\nP:a\nV:1\nS:x\n\nP:../a\nV:1\nS:1\n\nP:a/b\nV:1\nS:1\n\nP:\u{0}\nV:1\nS:1\n\nP:b\nV:1\nS:1\n";
-        assert_eq!(parse_packages(text).unwrap().len(), 1, "one that makes no sense costs no other");
+        assert_eq!(parse_packages(text).unwrap().len(), 1, "invalid entries are skipped");
         assert!(parse_packages("nothing\n").is_err());
         assert!(parse_packages(&format!("P:a\nV:1\nS:1\nD:{}", "x".repeat(LINE_MAX))).is_err());
         assert!(read_packages(&archive(&[("other", "")])[..], &mut |_| Ok(())).is_err());

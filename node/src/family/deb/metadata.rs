@@ -33,8 +33,8 @@ impl MetadataFormat for Deb {
         Some(release::parse_release)
     }
 
-    fn signature_location(&self, root: &str) -> SignatureLocation {
-        if root == "InRelease" { SignatureLocation::Inline } else { SignatureLocation::Detached(".gpg") }
+    fn signature_location(&self, top_level: &str) -> SignatureLocation {
+        if top_level == "InRelease" { SignatureLocation::Inline } else { SignatureLocation::Detached(".gpg") }
     }
 
     /// apt requests `InRelease` first and falls back to `Release`, for which `Release.gpg` may be missing too.

@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(
             listed_digests(parse_treeinfo("[general]\narch = x86_64\n")),
             Some(vec![]),
-            "old ones have no checksums"
+            "old .treeinfo files have no checksums"
         );
     }
 

@@ -336,7 +336,7 @@ mod tests {
             assert!(endless.1 < 2 * EVENT_MAX, "{start}: {}", endless.1);
         }
         let name = format!("<name>{}&#233;</name>", "a".repeat(4095));
-        assert!(parse_packages(&package_xml(&name)).is_err(), "longer than a name is, and no character is cut");
+        assert!(parse_packages(&package_xml(&name)).is_err(), "an overlong name is rejected");
     }
 
     #[test]

@@ -76,7 +76,10 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
     reading.run(next.as_bytes(), Timestamp(2)).unwrap();
     assert!(generations.parse_timeout(&url(at)).is_none() && generations.epoch() > epoch);
     assert_eq!((checksum(&generations, at), checksum(&generations, package_index)), (None, Some(second.len() as u64)));
-    assert!(generations.on_metadata_cached(&url(RELEASE_URL), object, None).is_none(), "it is known");
+    assert!(
+        generations.on_metadata_cached(&url(RELEASE_URL), object, None).is_none(),
+        "this version was already parsed"
+    );
     cache_metadata(&generations, "http://a.example.org/d/dists/s/Release", &next, &second);
     assert_eq!((checksum(&generations, at), checksum(&generations, old)), (Some(3), None));
     let served_top_level = *blake3::hash(release(1, &first).as_bytes()).as_bytes();
@@ -85,9 +88,9 @@ fn new_generation_provides_checksums_and_older_ones_are_retained() {
         .expected_checksum(&list_url, |top_level| (*top_level == url(RELEASE_URL)).then_some(served_top_level));
     let of_client = futures_util::FutureExt::now_or_never(of_client).unwrap();
     assert_eq!(
-        of_client.and_then(|promise| promise.size),
+        of_client.and_then(|checksum| checksum.size),
         Some(first.len() as u64),
-        "who has the first still gets its list"
+        "a client of the first generation still gets its index"
     );
     assert!(generations.is_listed(&url(old)) && !generations.is_listed(&url("http://a.example.org/d/pool/x.deb")));
     assert!(generations.has_conflicting_checksums(&url(at)) && !generations.has_conflicting_checksums(&url(old)));
@@ -125,17 +128,17 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
         let generations = Arc::new(Generations::open(dir.path()).unwrap());
         assert_eq!(checksum(&generations, at), None, "{damaged}");
         if damaged == ".list" {
-            assert!(generations.reparse_if_needed(&top_level, [9; 32]).is_none(), "another is current");
+            assert!(generations.reparse_if_needed(&top_level, [9; 32]).is_none(), "a different version is current");
         }
         let reading = generations.reparse_if_needed(&top_level, object).unwrap();
-        assert!(generations.reparse_if_needed(&top_level, object).is_none(), "it is being read");
+        assert!(generations.reparse_if_needed(&top_level, object).is_none(), "a parse is already running");
         let listed = reading.run(text.as_bytes(), Timestamp(2)).unwrap();
         let digest = Some(&listed[0].checksum.digest);
         if let Some(reading) = generations.on_metadata_cached(&listed[0].url, [0; 32], digest) {
             reading.run(package_index.as_bytes(), Timestamp(2)).unwrap();
         }
         assert_eq!(checksum(&generations, at), Some(7), "{damaged}");
-        assert!(generations.reparse_if_needed(&top_level, object).is_none(), "it is whole again");
+        assert!(generations.reparse_if_needed(&top_level, object).is_none(), "the metadata has been repaired");
     }
     // The catalogue is damaged while in use, and the index is not supplied again. Only one rebuild is attempted.
     let generations = Arc::new(Generations::open(dir.path()).unwrap());
@@ -145,7 +148,7 @@ fn corrupt_state_is_rebuilt_from_cached_metadata() {
     assert!(generations.reparse_if_needed(&top_level, object).is_none() && files(".list").is_empty());
     let none = url("http://b.example.org/x.db");
     assert!(generations.reparse_if_needed(&none, [1; 32]).unwrap().run(&b"something else"[..], Timestamp(1)).is_err());
-    assert!(generations.reparse_if_needed(&none, [1; 32]).is_none(), "it will never be one");
+    assert!(generations.reparse_if_needed(&none, [1; 32]).is_none(), "an invalid file is not parsed again");
 }
 
 #[test]
@@ -166,7 +169,10 @@ fn arch_and_alpine_metadata_is_parsed_as_package_index() {
         let archive = archive(&[(name, &text)]);
         let reading = generations.on_metadata_cached(top_level, object(&archive), None).unwrap();
         assert_eq!(reading.run(&archive[..], Timestamp(1)).unwrap(), []);
-        assert!(generations.on_metadata_cached(top_level, object(&archive), None).is_none(), "it is known");
+        assert!(
+            generations.on_metadata_cached(top_level, object(&archive), None).is_none(),
+            "this version was already parsed"
+        );
     }
     let again = Generations::open(dir.path()).unwrap();
     for generations in [&*generations, &again] {
@@ -191,7 +197,7 @@ fn mirrors_with_the_same_index_are_alternative_sources() {
     assert_eq!(generations.mirrors(&url("http://a.example.org/d/pool/none.deb")), []);
     let package_indexes =
         fs::read_dir(dir.path()).unwrap().flatten().filter(|f| f.path().extension().is_some_and(|e| e == "list"));
-    assert_eq!(package_indexes.count(), 2, "what two have in common is kept once");
+    assert_eq!(package_indexes.count(), 2, "a shared index is stored once");
 }
 
 #[test]
@@ -231,7 +237,7 @@ async fn top_level_metadata_requests_do_not_wait_for_parsing() {
     for name in ["InRelease", "Release", "Release.gpg"] {
         assert_eq!(now(&format!("{dists}/{name}")), Some(None), "{name}");
     }
-    assert_eq!(now("http://a.example.org/d/pool/a_1.deb"), None, "the list may name it");
+    assert_eq!(now("http://a.example.org/d/pool/a_1.deb"), None, "the unparsed index may list this file");
 }
 
 #[test]
@@ -270,7 +276,7 @@ async fn requests_wait_briefly_for_index_being_parsed() {
     let reading =
         generations.on_metadata_cached(&listed[0].url, [0; 32], Some(&sha256(package_index.as_bytes()))).unwrap();
     let at = url("http://a.example.org/d/pool/a_1.deb");
-    assert_eq!(generations.expected_checksum(&at, |_| None).await, None, "it takes too long");
+    assert_eq!(generations.expected_checksum(&at, |_| None).await, None, "waiting for the parse times out");
     let waiting = generations.expected_checksum(&at, |_| None);
     let read = async { reading.run(package_index.as_bytes(), Timestamp(1)).unwrap() };
     let (checksum, _) = futures_util::future::join(waiting, read).await;
@@ -311,7 +317,7 @@ async fn requests_wait_longer_for_top_level_metadata_being_parsed() {
         reading.run(text.as_bytes(), Timestamp(2)).unwrap()
     };
     let (checksum, _) = futures_util::future::join(of_client, read).await;
-    assert_eq!(checksum.unwrap().size, Some(second.len() as u64), "who has the second gets its list");
+    assert_eq!(checksum.unwrap().size, Some(second.len() as u64), "a client of the second generation gets its index");
 }
 
 #[test]
@@ -324,11 +330,15 @@ fn mirror_is_recognised_by_its_package_index() {
     let arrived = |from: &str| generations.on_metadata_cached(&url(from), [0; 32], Some(&digest)).is_some();
     // An index at a different path than the one in `InRelease` does not identify a mirror.
     assert!(!arrived("http://b.example.org/x/Packages") && checksum(&generations, at).is_none());
-    assert!(!arrived("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "it has been read");
+    assert!(!arrived("http://b.example.org/x/dists/s/main/binary-amd64/Packages"), "the index was already parsed");
     assert_eq!((checksum(&generations, at), generations.top_level_of(&url(at))), (Some(7), Some(url(RELEASE_URL))));
     let first = url("http://a.example.org/d/pool/a_1.deb");
     assert_eq!((generations.mirrors(&first), generations.mirrors(&url(at))), (vec![url(at)], vec![first]));
-    assert_eq!(checksum(&Generations::open(dir.path()).unwrap(), at), Some(7), "after a restart, too");
+    assert_eq!(
+        checksum(&Generations::open(dir.path()).unwrap(), at),
+        Some(7),
+        "the mirror is still known after a restart"
+    );
     generations.remove_top_level(&url(RELEASE_URL));
     assert_eq!(checksum(&generations, at), None);
 }

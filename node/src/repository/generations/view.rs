@@ -133,10 +133,10 @@ impl TopLevelMetadata {
                     continue;
                 }
                 let Some(next) = current.listing.counterpart_path(&earlier.listing, path) else { continue };
-                let Some(promised) = current.listing.files.get(next) else { continue };
-                let is_read = current.read.contains_key(&*index_name(&promised.digest));
+                let Some(checksum) = current.listing.files.get(next) else { continue };
+                let is_read = current.read.contains_key(&*index_name(&checksum.digest));
                 if let (false, Ok(url)) = (is_read, Url::parse(&format!("{}{next}", self.dir))) {
-                    lacking.insert(next, ListedFile { url, checksum: promised.clone() });
+                    lacking.insert(next, ListedFile { url, checksum: checksum.clone() });
                 }
             }
         }

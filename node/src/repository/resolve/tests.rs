@@ -128,7 +128,7 @@ fn deb_dependencies_are_resolved() {
          - gone < 3 | gone-too for cdebconf"
     );
     let chosen = "postfix 3.7-1 amd64, mutt 2.2-1+deb12u1 amd64, libc6";
-    assert!(list.resolved(&["postfix", "mutt"]).starts_with(chosen), "what is there already will do");
+    assert!(list.resolved(&["postfix", "mutt"]).starts_with(chosen), "an already chosen provider is reused");
     assert_eq!(list.resolved(&["old"]), "old 1 amd64, - libc6 < 2 for old");
 }
 

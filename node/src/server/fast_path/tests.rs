@@ -1,4 +1,4 @@
-//! The fast path by itself, and a whole door over loopback, with a store as a node has it.
+//! Tests the fast path, alone and as part of the client service, over loopback and with a real store.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -25,7 +25,8 @@ use crate::store::{Head, ObjectPlan, Store};
 use crate::telemetry::metrics::{self, SiteCounts};
 use crate::telemetry::status::{self, Health};
 
-/// Of objects: in memory, mapped and never looked for twice, mapped, the last of the fast path, and the first that is not.
+/// Object sizes: held in memory, mapped without a residency check, mapped, the largest that the fast path serves, and
+/// the smallest that it does not.
 const SIZES: [u64; 5] = [5000, 20_000, 100_000, OBJECT_MAX, OBJECT_MAX + 1];
 
 struct Node {
@@ -43,13 +44,13 @@ fn url(size: u64) -> String {
     format!("http://example.org/pool/p{size}_1.0_amd64.deb")
 }
 
-/// A plain request as apt makes it.
+/// Returns a plain GET request as apt sends it.
 fn plain_request(size: u64) -> String {
     format!("GET {} HTTP/1.1\r\nHost: example.org\r\nUser-Agent: Debian APT-HTTP/1.3 (2.6.1)\r\n\r\n", url(size))
 }
 
 impl Node {
-    /// Has an object of each size, and a short cut to it.
+    /// Creates a node that has one object of each size, each with a fast path entry.
     async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Clock::manual(Timestamp(1_000_000_000_000));
@@ -98,7 +99,7 @@ impl Node {
         partial.publish().unwrap();
     }
 
-    /// The first answer from the store is what is remembered.
+    /// Requests an object on the normal path, because the first hit creates its fast path entry.
     async fn add_to_fast_path(&self, size: u64) {
         let (url, uri) = (Url::parse(&url(size)).unwrap(), url(size).parse::<Uri>().unwrap());
         let mut headers = HeaderMap::new();
@@ -110,7 +111,7 @@ impl Node {
         assert_eq!(self.service.proxy.handle(asked, None).await.status, 200);
     }
 
-    /// Both ends of a connection.
+    /// Opens a loopback connection. Returns the node's state for the client, the node's end and the client's end.
     async fn connection(&self) -> (Arc<Client>, SendfileStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let theirs = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -125,7 +126,7 @@ impl Node {
     }
 }
 
-/// An answer and its body.
+/// Reads a response and returns its headers and its body.
 async fn read_response(stream: &mut (impl AsyncReadExt + Unpin), with_body: bool) -> (String, Vec<u8>) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -139,7 +140,7 @@ async fn read_response(stream: &mut (impl AsyncReadExt + Unpin), with_body: bool
 }
 
 #[tokio::test]
-async fn plain_requests_are_answered_and_the_rest_is_handed_over_byte_for_byte() {
+async fn plain_requests_are_served_and_remaining_input_passes_to_hyper_unchanged() {
     let node = Node::new().await;
     let before = node.response_count();
     let (client, mut stream, mut theirs) = node.connection().await;
@@ -174,7 +175,7 @@ async fn plain_requests_are_answered_and_the_rest_is_handed_over_byte_for_byte()
 }
 
 #[tokio::test]
-async fn what_is_not_simple_is_handed_over() {
+async fn unusual_requests_pass_to_hyper() {
     let node = Node::new().await;
     let hot = url(5000);
     let get = |line: &str, headers: &str| format!("{line}\r\nHost: example.org\r\n{headers}\r\n");
@@ -213,7 +214,7 @@ async fn what_is_not_simple_is_handed_over() {
 }
 
 #[tokio::test]
-async fn what_needs_a_question_or_a_disk_is_handed_over() {
+async fn request_that_needs_revalidation_or_disk_access_passes_to_hyper() {
     let node = Node::new().await;
     let end = async || {
         let (client, mut stream, mut theirs) = node.connection().await;
@@ -222,8 +223,8 @@ async fn what_needs_a_question_or_a_disk_is_handed_over() {
         let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
         std::future::poll_fn(|cx| fast.poll_connection(cx)).await
     };
-    assert_eq!(end().await, FastPathExit::Closed, "the client goes after its answer");
-    // Its file is another now.
+    assert_eq!(end().await, FastPathExit::Closed, "the client disconnects after its response");
+    // A new modification time makes the node verify the file again.
     let object = node.store.lookup_hot(&Url::parse(&url(20_000)).unwrap().key_hash()).unwrap().entry.object;
     let name = object.to_string();
     let path = node._dir.path().join("objects").join(&name[..2]).join(&name);
@@ -233,20 +234,20 @@ async fn what_needs_a_question_or_a_disk_is_handed_over() {
     node.clock.advance(Duration::from_secs(1));
     assert_eq!(end().await, FastPathExit::PassedToHyper);
     file.set_modified(modified).unwrap();
-    assert_eq!(end().await, FastPathExit::Closed, "it is what it was");
+    assert_eq!(end().await, FastPathExit::Closed, "the file has its original timestamp again");
     node.clock.advance(Duration::from_secs(1000));
-    assert_eq!(end().await, FastPathExit::PassedToHyper, "upstream is to be asked whether it is current");
+    assert_eq!(end().await, FastPathExit::PassedToHyper, "the object needs revalidation");
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_holds_what_it_is_sent_and_gets_all_of_it() {
+async fn stalled_client_keeps_its_object_open_and_gets_every_response() {
     let node = Node::new().await;
     let (client, mut stream, mut theirs) = node.connection().await;
     let size = OBJECT_MAX;
     let count = 100;
     theirs.write_all(plain_request(size).repeat(count).as_bytes()).await.unwrap();
     let mut fast = FastPath::new(&client, &mut stream, ConnectionLimiter::new(1));
-    // Nobody reads: at some time the kernel takes no more.
+    // The client does not read, so the socket buffer eventually fills up.
     let mut turns = 0;
     while fast.is_between_responses() {
         let end = std::future::poll_fn(|cx| Poll::Ready(fast.poll_connection(cx))).await;
@@ -256,7 +257,7 @@ async fn a_client_that_does_not_read_holds_what_it_is_sent_and_gets_all_of_it() 
         tokio::task::yield_now().await;
     }
     let hot = node.store.lookup_hot(&Url::parse(&url(size)).unwrap().key_hash()).unwrap();
-    assert!(Arc::strong_count(&hot.blob) > 1, "it is in use");
+    assert!(Arc::strong_count(&hot.blob) > 1, "the pending response holds the object");
     drop(hot);
     let reader = tasks::spawn("test", async move {
         let wanted = content(size);
@@ -269,7 +270,7 @@ async fn a_client_that_does_not_read_holds_what_it_is_sent_and_gets_all_of_it() 
 }
 
 #[tokio::test]
-async fn a_client_that_goes_in_the_middle_is_counted_so() {
+async fn disconnect_during_a_response_counts_as_an_abort() {
     let node = Node::new().await;
     let (client, mut stream, mut theirs) = node.connection().await;
     theirs.write_all(plain_request(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
@@ -290,7 +291,7 @@ async fn a_client_that_goes_in_the_middle_is_counted_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_does_not_ask_is_not_waited_for() {
+async fn idle_timeout_runs_from_the_last_request() {
     let clock = Clock::manual(Timestamp(0));
     let mut timeout = IdleTimer {
         limiter: ConnectionLimiter::new(1),
@@ -309,7 +310,7 @@ async fn who_does_not_ask_is_not_waited_for() {
         }
         let over = timeout.poll_expired(cx, || clock.now());
         if over.is_pending() && next.is_some() {
-            // A request comes.
+            // Wake the timer when the next request arrives.
             let waker = cx.waker().clone();
             let at = next;
             tasks::spawn("test", async move {
@@ -324,7 +325,7 @@ async fn who_does_not_ask_is_not_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_all_places_are_taken_idle_clients_leave_and_the_next_is_told() {
+async fn at_the_connection_limit_idle_clients_are_closed_and_others_get_503() {
     let node = Node::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -334,7 +335,7 @@ async fn when_all_places_are_taken_idle_clients_leave_and_the_next_is_told() {
     let mut first = TcpStream::connect(address).await.unwrap();
     first.write_all(plain_request(5000).as_bytes()).await.unwrap();
     read_response(&mut first, true).await;
-    // The first only idles: it goes, and the second is served.
+    // The first client is idle, so the node closes its connection and serves the second.
     let mut second = TcpStream::connect(address).await.unwrap();
     second.write_all(plain_request(5000).as_bytes()).await.unwrap();
     let ticking = tasks::spawn("clock", {
@@ -348,7 +349,7 @@ async fn when_all_places_are_taken_idle_clients_leave_and_the_next_is_told() {
     });
     assert!(read_response(&mut second, true).await.0.starts_with("HTTP/1.1 200 OK"));
     assert_eq!(first.read(&mut [0]).await.unwrap(), 0);
-    // The second does not read what it has asked for, and is not idle.
+    // The second client does not read its responses, so its connection stays busy.
     second.write_all(plain_request(OBJECT_MAX).repeat(100).as_bytes()).await.unwrap();
     let mut third = TcpStream::connect(address).await.unwrap();
     third.write_all(plain_request(5000).as_bytes()).await.unwrap();
@@ -360,9 +361,9 @@ async fn when_all_places_are_taken_idle_clients_leave_and_the_next_is_told() {
     service.abort();
 }
 
-/// Requests in rows, plain ones and others, cut anywhere: each has its own answer, in order.
+/// Each pipelined request gets its own response, in order, wherever the input is split and whichever path serves it.
 #[test]
-fn rows_of_requests_by_both_paths() {
+fn pipelined_requests_on_both_paths_get_responses_in_order() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let node = runtime.block_on(Node::new());
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -404,7 +405,7 @@ fn rows_of_requests_by_both_paths() {
                 assert!(head.starts_with(&format!("HTTP/1.1 {status} ")) && body == wanted, "{kind} {head}");
             }
             drop(writer.await.unwrap());
-            assert_eq!(reading.read(&mut [0]).await.unwrap(), 0, "nothing more comes");
+            assert_eq!(reading.read(&mut [0]).await.unwrap(), 0, "no further data follows");
         });
     });
     service.abort();
@@ -412,7 +413,7 @@ fn rows_of_requests_by_both_paths() {
 
 proptest! {
     #[test]
-    fn a_head_is_partial_until_it_is_whole(sizes in prop::collection::vec(0..SIZES.len(), 1..4)) {
+    fn request_is_partial_until_its_headers_end(sizes in prop::collection::vec(0..SIZES.len(), 1..4)) {
         let text: String = sizes.iter().map(|which| plain_request(SIZES[*which])).collect();
         let first = plain_request(SIZES[sizes[0]]).len();
         for end in 0..text.len() {
@@ -420,7 +421,7 @@ proptest! {
             match PlainRequest::parse(&text.as_bytes()[..end], &mut headers) {
                 Some(Status::Partial) => prop_assert!(end < first),
                 Some(Status::Complete((_, len))) => prop_assert!(end >= first && len == first),
-                None => prop_assert!(false, "it is plain"),
+                None => prop_assert!(false, "a plain request was rejected"),
             }
         }
     }

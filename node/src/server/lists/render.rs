@@ -34,9 +34,9 @@ fn peer_entry(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
 /// Returns another node's address in its canonical form, or `None` if the client cannot reach it.
 pub(super) fn reachable_address(address: SocketAddr, client: IpAddr) -> Option<SocketAddr> {
     let ip = address.ip().to_canonical();
-    let is_on_one_link = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    let is_out_of_reach = ip.is_loopback() || ip.is_unspecified() || is_on_one_link || client.is_ipv4() && ip.is_ipv6();
-    (!is_out_of_reach).then(|| SocketAddr::new(ip, address.port()))
+    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let is_unreachable = ip.is_loopback() || ip.is_unspecified() || is_link_local || client.is_ipv4() && ip.is_ipv6();
+    (!is_unreachable).then(|| SocketAddr::new(ip, address.port()))
 }
 
 /// Renders a `mirrorlist=` file for dnf and zypper, with one base URL per node. `path` has no leading slash.
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_get_what_they_reach() {
+    fn clients_get_only_nodes_that_they_can_reach() {
         let node = |text: &str| (!text.is_empty()).then(|| text.parse().unwrap());
         let nodes = ["[2001:db8::2]:1", "192.0.2.2:1", "", "[::ffff:192.0.2.3]:1", "[fe80::4%2]:1", "127.0.0.1:1", ""]
             .map(node);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_lines() {
+    fn mirror_lists_have_one_line_for_each_server() {
         let list = mirrorlist(&nodes(), "HTTPS///one.example.org/f");
         assert_eq!(
             list,
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_configuration() {
+    fn proxy_pac_lists_nodes_and_falls_back_to_direct() {
         insta::assert_snapshot!(proxy_pac(&nodes()), @r#"
         function FindProxyForURL(url, host) {
           if (isPlainHostName(host)) return "DIRECT";
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_metalink() {
+    fn metalink_lists_versions_and_prefers_nodes() {
         let version = |timestamp, digit: &str| RepomdVersion {
             timestamp: Some(timestamp),
             size: Some(7425),
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn rendered_metalink_can_be_parsed() {
         let digest = "a".repeat(64);
         let version = RepomdVersion { timestamp: Some(1), size: Some(2), hashes: vec![("sha256".into(), digest)] };
         let repomd = RepomdVersions { current: version.clone(), older: vec![version] };

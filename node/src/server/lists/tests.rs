@@ -13,7 +13,7 @@ fn repos() -> KnownRepositories {
 }
 
 #[test]
-fn paths_name_lists() {
+fn request_path_selects_the_kind_of_node_list() {
     use NodeListKind::*;
     for (path, list) in [
         ("/-/mirrorlist/lab/x", Some(Mirrorlist("lab/x"))),
@@ -34,7 +34,7 @@ fn paths_name_lists() {
 }
 
 #[test]
-fn what_a_path_means() {
+fn repository_path_resolves_to_its_upstreams() {
     let upstreams = |path: &str| -> Result<Vec<String>, String> {
         let place = MirroredPath::parse(path, &repos()).map_err(|fault| fault.to_string())?;
         Ok(place.upstreams.iter().map(ToString::to_string).collect())
@@ -43,7 +43,7 @@ fn what_a_path_means() {
     assert_eq!(upstreams("lab/a").unwrap(), ["https://one.example.org/pub/lab/a", "http://two.example.org/a"]);
     assert_eq!(upstreams("HTTPS///example.org/a").unwrap(), ["https://example.org/a"]);
     assert_eq!(upstreams("example.org/a").unwrap(), ["http://example.org/a"]);
-    // A repository's mirror is as good as its name.
+    // The URL of a configured mirror resolves to all mirrors of its repository.
     assert_eq!(upstreams("two.example.org/a").unwrap().len(), 2);
     for wrong in ["", "-", "-/status", "nothing", "a b", "example.org/\n", "user@example.org/x"] {
         assert!(upstreams(wrong).is_err(), "{wrong:?}");
@@ -51,7 +51,7 @@ fn what_a_path_means() {
 }
 
 #[test]
-fn a_metalink_is_of_a_file() {
+fn metalink_for_a_directory_describes_its_repomd() {
     for (path, expected) in [
         ("lab", "lab/repodata/repomd.xml"),
         ("lab/41/x86_64", "lab/41/x86_64/repodata/repomd.xml"),
@@ -63,7 +63,7 @@ fn a_metalink_is_of_a_file() {
 }
 
 #[test]
-fn the_name_by_which_a_client_knows_the_node() {
+fn own_name_comes_from_a_valid_host_header_or_the_local_address() {
     let local = Some("[::ffff:192.0.2.1]:3142".parse().unwrap());
     let name = |host, local| Requester { address: "192.0.2.9".parse().unwrap(), local, host }.own_name();
     for (host, expected) in [

@@ -1,4 +1,4 @@
-//! The service against the client of the other nodes, over a stream in memory, with a store and downloads as a node has them.
+//! Tests the peer service against the real peer client, over an in-memory stream and with a real store and downloads.
 
 use std::fs::File;
 use std::ops::Range;
@@ -32,7 +32,7 @@ const OTHER: NodeId = NodeId([2; 16]);
 const URL_A: &str = "http://example.org/a.rpm";
 const GROUP_LEN: usize = GROUP_BYTES as usize;
 
-/// No test waits for it: what takes so long has failed.
+/// A timeout that never expires in a passing test.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn content(len: usize) -> Vec<u8> {
@@ -75,7 +75,7 @@ impl Node {
         partial.publish().unwrap()
     }
 
-    /// Begins a download; the test is the server at the other end of the stream.
+    /// Starts a download. Also returns the upstream end of its connection, on which the test sends the body.
     async fn start_download(
         &self,
         origin: &Origin,
@@ -106,22 +106,24 @@ impl Node {
         let source = DownloadSource::Upstream(Box::new(response.unwrap()));
         let mut new_download = NewDownload::new(plan, source, vec![url], HeaderMap::new());
         new_download.options.keep = keep;
-        let Ok(download) = self.fetcher.start_download(new_download) else { panic!("not begun") };
+        let Ok(download) = self.fetcher.start_download(new_download) else { panic!("the download did not start") };
         (download, server)
     }
 
-    /// Asks, with the stream's other end at the service; what `hear` makes of the reply, and how it ended at the service.
+    /// Sends a request to the service. Returns the result of `handle_response` and the outcome at the service.
     async fn send_request<T>(
         &self,
         request: ObjectRequest,
-        hear: impl AsyncFnOnce(Result<PeerResponse<DuplexStream>, TransferError>) -> T,
+        handle_response: impl AsyncFnOnce(Result<PeerResponse<DuplexStream>, TransferError>) -> T,
     ) -> (T, TransferOutcome) {
         let (mine, theirs) = duplex(16 * 1024);
-        let asked = async { hear(transfer::send_request(OTHER, mine, &request, long_timeouts()).await).await };
+        let asked =
+            async { handle_response(transfer::send_request(OTHER, mine, &request, long_timeouts()).await).await };
         tokio::join!(asked, self.service.serve(PEER, theirs))
     }
 
-    /// Asks for what is stored, whole or in part: the pieces, and how it ended at both ends.
+    /// Requests a stored object or a part of it. Returns the received chunks, the client's result and the outcome at
+    /// the service.
     async fn receive(
         &self,
         request: ObjectRequest,
@@ -132,7 +134,7 @@ impl Node {
     }
 }
 
-/// The world outside: it says nothing that a test does not make it say.
+/// An upstream server that responds only when the test makes it.
 struct Origin(TcpListener);
 
 impl Origin {
@@ -157,13 +159,13 @@ impl Origin {
         stream
     }
 
-    /// Has anybody come whom the test has not let in?
+    /// Returns whether a connection is waiting that the test has not accepted.
     fn was_requested(&self) -> bool {
         self.0.accept().now_or_never().is_some()
     }
 }
 
-/// Sends a part of a content whose length was announced, or a chunk; the last chunk is empty.
+/// Sends a part of the body, with chunked encoding if `total` is unknown. An empty part ends a chunked body.
 async fn send(server: &mut TcpStream, part: &[u8], total: Option<usize>) {
     let framed = [format!("{:x}\r\n", part.len()).as_bytes(), part, b"\r\n"].concat();
     server.write_all(if total.is_some() { part } else { &framed }).await.unwrap();
@@ -198,7 +200,7 @@ fn spans(ranges: &[Range<usize>]) -> Vec<Span> {
 fn expect_finished<S>(reply: Result<PeerResponse<S>, TransferError>) -> FinishedTransfer<S> {
     match reply {
         Ok(PeerResponse::Finished(incoming)) => incoming,
-        Ok(_) => panic!("not finished"),
+        Ok(_) => panic!("expected a finished object"),
         Err(failure) => panic!("{failure}"),
     }
 }
@@ -206,7 +208,7 @@ fn expect_finished<S>(reply: Result<PeerResponse<S>, TransferError>) -> Finished
 fn expect_partial<S>(reply: Result<PeerResponse<S>, TransferError>) -> PartialTransfer<S> {
     match reply {
         Ok(PeerResponse::Partial(following)) => following,
-        Ok(_) => panic!("not growing"),
+        Ok(_) => panic!("expected a partial object"),
         Err(failure) => panic!("{failure}"),
     }
 }
@@ -222,7 +224,7 @@ async fn receive_all(mut incoming: FinishedTransfer<DuplexStream>) -> (Vec<(u64,
     }
 }
 
-/// Reads a growing object until so many bytes of it have come.
+/// Reads a partial object until `length` bytes have arrived.
 async fn follow_until(following: &mut PartialTransfer<DuplexStream>, got: &mut Vec<u8>, length: usize) {
     while got.len() < length {
         let (offset, bytes) = following.next_chunk().await.unwrap().unwrap();
@@ -237,22 +239,22 @@ fn concatenate(pieces: &[(u64, Vec<u8>)]) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_is_stored_comes_whole_and_is_described() {
+async fn stored_object_is_sent_completely_with_its_metadata() {
     for len in [0, 1, GROUP_LEN - 1, GROUP_LEN, GROUP_LEN + 1, 3 * GROUP_LEN + 5, 9 * GROUP_LEN] {
         let dir = tempfile::tempdir().unwrap();
         let (node, content) = (Node::new(&dir), content(len));
         let entry = node.put(&content);
         node.clock.advance(Duration::from_secs(7));
-        let hear = async |reply| {
+        let handle_response = async |reply| {
             let incoming = expect_finished(reply);
-            let told = incoming.object().clone();
-            (told, receive_all(incoming).await)
+            let metadata = incoming.object().clone();
+            (metadata, receive_all(incoming).await)
         };
-        let ((told, (pieces, end)), ended) = node.send_request(object_request(URL_A), hear).await;
+        let ((metadata, (pieces, end)), ended) = node.send_request(object_request(URL_A), handle_response).await;
         assert_eq!((concatenate(&pieces) == content, end, ended), (true, Ok(()), TransferOutcome::Sent), "{len}");
-        assert_eq!((told.object, told.size), (entry.object.0, len as u64));
-        assert_eq!((told.stored_age, told.confirmed_age), (7000, 7000));
-        let described = decode(&entry.key, &told.description).unwrap();
+        assert_eq!((metadata.object, metadata.size), (entry.object.0, len as u64));
+        assert_eq!((metadata.stored_age, metadata.confirmed_age), (7000, 7000));
+        let described = decode(&entry.key, &metadata.description).unwrap();
         assert_eq!(
             (described.url.as_str(), described.head, described.class),
             (URL_A, entry.head.clone(), Class::Package)
@@ -262,7 +264,7 @@ async fn what_is_stored_comes_whole_and_is_described() {
 }
 
 #[tokio::test]
-async fn spans_come_in_whole_groups_with_and_without_the_list() {
+async fn ranges_are_sent_as_whole_groups_with_or_without_the_group_list() {
     let dir = tempfile::tempdir().unwrap();
     let (node, content) = (Node::new(&dir), content(5 * GROUP_LEN + 5));
     let entry = node.put(&content);
@@ -293,18 +295,18 @@ async fn spans_come_in_whole_groups_with_and_without_the_list() {
 }
 
 #[tokio::test]
-async fn of_the_head_alone_nothing_follows() {
+async fn metadata_request_sends_no_content() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(&dir);
     let entry = node.put(&content(3 * GROUP_LEN));
     let head = ObjectRequest { want: RequestedPart::Head, ..object_request(URL_A) };
     let (reply, ended) = node.send_request(head, async |reply| reply).await;
-    let Ok(PeerResponse::Head(told)) = reply else { panic!("{reply:?}") };
-    assert_eq!((told.object, told.size, ended), (entry.object.0, entry.size, TransferOutcome::Sent));
+    let Ok(PeerResponse::Head(metadata)) = reply else { panic!("{reply:?}") };
+    assert_eq!((metadata.object, metadata.size, ended), (entry.object.0, entry.size, TransferOutcome::Sent));
     assert_eq!(node.telemetry.traffic().bytes_to_peers, 0);
 
     let origin = Origin::start().await;
-    let (_flight, _server) = node.start_download(&origin, Some(5), None).await;
+    let (_download, _server) = node.start_download(&origin, Some(5), None).await;
     let head = ObjectRequest { want: RequestedPart::Head, ..object_request(origin.url().as_str()) };
     let (reply, ended) = node.send_request(head, async |reply| reply).await;
     assert!(matches!(reply, Ok(PeerResponse::PartialHead(PartialObjectInfo { total: Some(5), .. }))), "{reply:?}");
@@ -313,7 +315,7 @@ async fn of_the_head_alone_nothing_follows() {
 }
 
 #[tokio::test]
-async fn what_is_not_here_is_not_fetched() {
+async fn missing_object_is_not_fetched_from_upstream() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin) = (Node::new(&dir), Origin::start().await);
     node.put(&content(5));
@@ -327,7 +329,7 @@ async fn what_is_not_here_is_not_fetched() {
 }
 
 #[tokio::test]
-async fn a_download_is_followed_while_it_comes() {
+async fn running_download_is_streamed_as_it_arrives() {
     for (total, part) in [(Some(2 * GROUP_LEN), None), (None, None), (Some(2 * GROUP_LEN), Some(GROUP_LEN + 7))] {
         let dir = tempfile::tempdir().unwrap();
         let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(2 * GROUP_LEN));
@@ -335,12 +337,13 @@ async fn a_download_is_followed_while_it_comes() {
         let spans = part.map_or_else(Vec::new, |end| spans(std::slice::from_ref(&(0..end))));
         let request = ObjectRequest { spans, ..object_request(origin.url().as_str()) };
         let wanted = part.unwrap_or(2 * GROUP_LEN);
-        let hear = async |reply| {
+        let handle_response = async |reply| {
             let (mut following, mut got) = (expect_partial(reply), Vec::new());
-            let told = following.object().clone();
-            assert_eq!(told.total, total.map(|total| total as u64));
-            assert_eq!(decode(&download.key(), &told.description).unwrap().head, download.plan().head);
-            // Each step is asked for only after the one before has come: it is not told at the end only.
+            let metadata = following.object().clone();
+            assert_eq!(metadata.total, total.map(|total| total as u64));
+            assert_eq!(decode(&download.key(), &metadata.description).unwrap().head, download.plan().head);
+            // Upstream sends each part only after the peer has received the previous one, which proves that the bytes
+            // are streamed.
             for (from, to) in [(0, 5), (5, GROUP_LEN), (GROUP_LEN, GROUP_LEN + 7), (GROUP_LEN + 7, 2 * GROUP_LEN)] {
                 send(&mut server, &content[from..to], total).await;
                 follow_until(&mut following, &mut got, to.min(wanted)).await;
@@ -351,7 +354,7 @@ async fn a_download_is_followed_while_it_comes() {
             assert!(got == content[..wanted]);
             following.completed()
         };
-        let (completed, ended) = node.send_request(request, hear).await;
+        let (completed, ended) = node.send_request(request, handle_response).await;
         assert_eq!(ended, TransferOutcome::Sent);
         download.wait_for_completion().await;
         let entry = download.entry().unwrap();
@@ -363,18 +366,18 @@ async fn a_download_is_followed_while_it_comes() {
 }
 
 #[tokio::test]
-async fn nothing_of_a_wrong_end_is_passed_on() {
+async fn last_bytes_are_withheld_if_the_digest_is_wrong() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin, content) = (Node::new(&dir), Origin::start().await, content(3 * GROUP_LEN));
     let digest = Digest::new(Algorithm::Sha256, &[7; 32]);
     let (download, mut server) = node.start_download(&origin, Some(content.len()), digest).await;
-    let hear = async |reply| {
+    let handle_response = async |reply| {
         let (mut following, mut got) = (expect_partial(reply), Vec::new());
         server.write_all(&content).await.unwrap();
         follow_until(&mut following, &mut got, content.len() - HELD_BACK_BYTES as usize).await;
         (following.next_chunk().await, got)
     };
-    let ((end, got), ended) = node.send_request(object_request(origin.url().as_str()), hear).await;
+    let ((end, got), ended) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
     assert_eq!(end, Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }));
     assert_eq!((got == content[..got.len()], ended), (true, TransferOutcome::Interrupted));
     download.wait_for_completion().await;
@@ -382,18 +385,18 @@ async fn nothing_of_a_wrong_end_is_passed_on() {
 }
 
 #[tokio::test]
-async fn a_download_that_breaks_off_says_so() {
+async fn interrupted_download_is_reported_to_the_peer() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin) = (Node::new(&dir), Origin::start().await);
-    let (_flight, mut server) = node.start_download(&origin, Some(100), None).await;
-    let hear = async |reply| {
+    let (_download, mut server) = node.start_download(&origin, Some(100), None).await;
+    let handle_response = async |reply| {
         let mut following = expect_partial(reply);
         server.write_all(b"abc").await.unwrap();
         follow_until(&mut following, &mut Vec::new(), 3).await;
         node.fetcher.services().downloads.suspend_all().await;
         following.next_chunk().await
     };
-    let (end, ended) = node.send_request(object_request(origin.url().as_str()), hear).await;
+    let (end, ended) = node.send_request(object_request(origin.url().as_str()), handle_response).await;
     assert_eq!(
         (end, ended),
         (Err(TransferError { peer: OTHER, kind: TransferErrorKind::Broken }), TransferOutcome::Interrupted)
@@ -401,40 +404,40 @@ async fn a_download_that_breaks_off_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_download_that_is_about_to_begin_is_waited_for() {
+async fn peer_waits_for_an_announced_download() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(&dir);
-    let expectation = node.fetcher.services().downloads.announce_pending(Url::parse(URL_A).unwrap().key_hash());
+    let announcement = node.fetcher.services().downloads.announce_pending(Url::parse(URL_A).unwrap().key_hash());
     let (mine, theirs) = duplex(1024);
-    // The peer is told again and again that the node is alive: it does not give up.
+    // Keep-alive frames stop the peer's first-byte timeout from expiring.
     let timeout = TransferTimeouts { first_byte: KEEP_ALIVE_INTERVAL * 3, stall: LONG_TIMEOUT };
     let wanted = object_request(URL_A);
-    let disappointed = async {
+    let cancel_announcement = async {
         tokio::time::sleep(KEEP_ALIVE_INTERVAL * 100).await;
-        drop(expectation);
+        drop(announcement);
     };
     let (reply, ended, ()) = tokio::join!(
         transfer::send_request(OTHER, mine, &wanted, timeout),
         node.service.serve(PEER, theirs),
-        disappointed
+        cancel_announcement
     );
     assert!(matches!(reply, Ok(PeerResponse::NotHere)), "{reply:?}");
     assert_eq!(ended, TransferOutcome::NotHere);
 }
 
 #[tokio::test]
-async fn there_is_an_end_to_what_is_done_at_once() {
+async fn transfers_over_the_total_or_per_peer_limit_get_busy() {
     let dir = tempfile::tempdir().unwrap();
     let all = TransferLimits { transfers: 1, request: LONG_TIMEOUT, stall: LONG_TIMEOUT, ..TransferLimits::default() };
     let to_one = TransferLimits { transfers: 2, transfers_per_peer: 1, ..all };
     for (limits, busy_for_others) in [(all, true), (to_one, false)] {
         let node = Node::with_limits(&dir, limits);
         node.put(&content(9 * GROUP_LEN));
-        // This one stays: nobody reads what it sends.
+        // This transfer keeps its slot, because the test does not read its response.
         let (mut mine, theirs) = duplex(16 * 1024);
         let first = node.service.serve(PEER, theirs);
         let mut first = Box::pin(first);
-        assert!(first.as_mut().now_or_never().is_none(), "no question has come");
+        assert!(first.as_mut().now_or_never().is_none(), "no request has arrived yet");
         let get = GetRequest {
             key: object_request(URL_A).key,
             known_object: None,
@@ -461,7 +464,7 @@ async fn there_is_an_end_to_what_is_done_at_once() {
             assert_eq!(matches!(reply, Ok(PeerResponse::Busy)), busy, "{reply:?}");
             assert_eq!(ended, if busy { TransferOutcome::Busy } else { TransferOutcome::Sent });
         }
-        // A client that leaves makes room, however it leaves.
+        // Dropping a transfer frees its slot.
         drop(first);
         let (_, end, ended) = node.receive(object_request(URL_A)).await;
         assert_eq!((end, ended), (Ok(()), TransferOutcome::Sent));
@@ -470,7 +473,7 @@ async fn there_is_an_end_to_what_is_done_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_is_waited_for_without_end() {
+async fn silent_stalled_or_disconnected_peer_ends_the_transfer() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::with_limits(&dir, TransferLimits::default());
     node.put(&content(9 * GROUP_LEN));
@@ -498,17 +501,17 @@ async fn nobody_is_waited_for_without_end() {
 }
 
 #[tokio::test]
-async fn what_is_no_question_is_not_answered() {
+async fn invalid_request_gets_no_response() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(&dir);
-    // It says that it is longer than a question may be, and what is longer than it says.
+    // The frames are an oversized request, a request with an invalid body, and a length that never ends.
     let too_long = [&[1, 0xff, 0xff, 0x03][..], &[0; 8 * 1024]].concat();
     let nonsense = [1, 3, 0, 0, 0];
     let endless_length = [1, 0xff, 0xff, 0xff, 0xff, 0xff];
     for garbage in [&too_long[..], &nonsense, &endless_length] {
         let (mut mine, theirs) = duplex(16 * 1024);
         mine.write_all(garbage).await.unwrap();
-        // The stream stays open: it is not its end that ends it.
+        // The stream stays open, so the rejection cannot be caused by the end of the input.
         assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::BadRequest, "{:?}", &garbage[..3]);
         let mut response = Vec::new();
         mine.read_to_end(&mut response).await.unwrap();
@@ -516,7 +519,11 @@ async fn what_is_no_question_is_not_answered() {
     }
     let (mut mine, theirs) = duplex(1024);
     mine.write_all(&[99, 1, 0]).await.unwrap();
-    assert_eq!(node.service.serve(PEER, theirs).await, TransferOutcome::NotHere, "a question of a later version");
+    assert_eq!(
+        node.service.serve(PEER, theirs).await,
+        TransferOutcome::NotHere,
+        "a request from a later protocol version"
+    );
 }
 
 /// Changes a byte of the only stored object of this length, as a failing disk would.
@@ -539,7 +546,7 @@ fn corrupt_byte(dir: &Path, length: u64, at: u64) -> u32 {
 }
 
 #[tokio::test]
-async fn damage_ends_the_stream_before_a_wrong_byte() {
+async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
     let dir = tempfile::tempdir().unwrap();
     let (content, damaged) = (content(12 * GROUP_LEN + 5), 9);
     {
@@ -570,14 +577,14 @@ async fn damage_ends_the_stream_before_a_wrong_byte() {
     assert!(sent.len() >= GROUP_LEN && sent.len() <= damaged * GROUP_LEN, "{}", sent.len());
     assert!(content.starts_with(sent));
     let (reply, _) = node.send_request(object_request(URL_A), async |reply| reply).await;
-    assert!(matches!(reply, Ok(PeerResponse::NotHere)), "what is damaged is gone: {reply:?}");
+    assert!(matches!(reply, Ok(PeerResponse::NotHere)), "the damaged object was dropped: {reply:?}");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
     #[test]
-    fn no_bytes_of_a_peer_panic(all in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..64), any::<bool>()), 32)) {
+    fn arbitrary_peer_input_never_panics(all in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..64), any::<bool>()), 32)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let dir = tempfile::tempdir().unwrap();
         runtime.block_on(async {
@@ -594,16 +601,17 @@ proptest! {
     }
 }
 
-/// A client that comes when all bytes are there waits for the landing; the download must not wait for anybody to come.
+/// A client that arrives after the last byte waits for the download to complete, so completion must not wait for a
+/// reader.
 #[tokio::test]
-async fn what_only_passes_through_lands_though_nobody_reads_it() {
+async fn uncached_download_completes_without_a_reader() {
     let dir = tempfile::tempdir().unwrap();
     let (node, origin) = (Node::new(&dir), Origin::start().await);
     let bytes = content(1_000);
     let (download, mut server) = node.begin_download(&origin, Some(bytes.len()), None, false).await;
     server.write_all(&bytes).await.unwrap();
-    // Less than a lonely download waits for a reader.
-    timeout(Duration::from_secs(20), download.wait_for_completion()).await.expect("it lands");
-    assert!(download.entry().is_some(), "it is whole");
-    assert!(node.store.lookup(download.key()).await.unwrap().is_none(), "and nobody finds it");
+    // This timeout is shorter than the time for which an unread download waits for a reader.
+    timeout(Duration::from_secs(20), download.wait_for_completion()).await.expect("the download completes");
+    assert!(download.entry().is_some(), "the download succeeded");
+    assert!(node.store.lookup(download.key()).await.unwrap().is_none(), "the content was not cached");
 }

@@ -56,7 +56,7 @@ async fn bytes_are_ready_only_after_they_were_checked() {
     assert_eq!(
         blob.ready_bytes(GROUP_BYTES..2 * GROUP_BYTES, blob.clock.now()).unwrap(),
         content[GROUP_LEN..2 * GROUP_LEN],
-        "its group was checked"
+        "the group has been verified"
     );
     assert!(
         blob.ready_bytes(GROUP_BYTES - 1..GROUP_BYTES, blob.clock.now()).is_none()
@@ -65,7 +65,7 @@ async fn bytes_are_ready_only_after_they_were_checked() {
     clock.advance(RESTAT_INTERVAL);
     assert!(
         blob.ready_bytes(GROUP_BYTES..2 * GROUP_BYTES, blob.clock.now()).is_some(),
-        "the file is looked at again, and is the same"
+        "the file was checked again and is unchanged"
     );
     assert!(blob.ready_bytes(0..GROUP_BYTES, blob.clock.now()).is_none());
 }
@@ -117,7 +117,7 @@ async fn reread_from_disk_is_verified_again_after_a_day() {
     let file = File::options().write(true).open(store.files().object_path(&entry.object)).unwrap();
     file.set_modified(modified).unwrap();
     forget(&store, &entry);
-    assert!(blob.ready_bytes(0..10, blob.clock.now()).is_none(), "it is not at hand");
+    assert!(blob.ready_bytes(0..10, blob.clock.now()).is_none(), "the pages are not in memory");
     blob.read_and_verify(GROUP_BYTES..2 * GROUP_BYTES).unwrap();
     assert_eq!(
         blob.ready_bytes(GROUP_BYTES..2 * GROUP_BYTES, blob.clock.now()).unwrap(),
@@ -127,7 +127,10 @@ async fn reread_from_disk_is_verified_again_after_a_day() {
     clock.advance(VERIFIED_TTL);
     forget(&store, &entry);
     assert!(blob.read_and_verify(0..10).is_err());
-    assert!(blob.ready_bytes(GROUP_BYTES..2 * GROUP_BYTES, blob.clock.now()).is_none(), "it is known to be damaged");
+    assert!(
+        blob.ready_bytes(GROUP_BYTES..2 * GROUP_BYTES, blob.clock.now()).is_none(),
+        "the object is known to be damaged"
+    );
 }
 
 #[tokio::test]
@@ -158,7 +161,7 @@ async fn file_modified_while_open_is_not_served() {
     clock.advance(RESTAT_INTERVAL);
     assert!(
         blob.ready_bytes(0..10, blob.clock.now()).is_none() && blob.read_and_verify(0..10).is_err(),
-        "also of what is still there"
+        "the remaining bytes are not served either"
     );
     assert!(Blob::open(store.files(), &entry, store.clock()).is_err());
 }

@@ -78,9 +78,9 @@ fn announced_changes_are_seen_before_they_are_written() {
     index.announce(&IndexChange::Put(a.clone()));
     let mirror = entry("http://example.net/a", 1, 10);
     index.announce(&IndexChange::Put(mirror.clone()));
-    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (0, 10), "one object with two names");
+    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (0, 10), "one object with two keys");
     index.commit(&[IndexChange::Put(mirror.clone())]).unwrap();
-    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (10, 0), "the other name is no other object");
+    assert_eq!((on_disk(), index.lock_pending().new_bytes()), (10, 0), "the second key adds no bytes");
     index.commit(&[IndexChange::Remove(mirror.key)]).unwrap();
     index.clear_pending(&[IndexChange::Put(mirror)]);
     assert_eq!((on_disk(), index.lock_pending().new_bytes()), (0, 10));
@@ -161,7 +161,7 @@ fn flipped_bit_and_lost_entry_are_detected_as_damage() {
         assert!(index.look_up(&a.key).unwrap().is_none());
         assert_eq!(index.loss_count() == 1, is_seen_at_a_look);
         index.check(true).unwrap();
-        assert_eq!((index.loss_count(), index.object_count()), (1, 0), "an empty one has taken its place");
+        assert_eq!((index.loss_count(), index.object_count()), (1, 0), "an empty index has replaced the damaged one");
         drop(index);
         fill();
     }

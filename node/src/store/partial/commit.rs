@@ -47,7 +47,7 @@ impl PartialObject {
         debug_assert_eq!(
             blob::hash_file(&self.ensure_file()?.file, total).as_ref(),
             Some(&hashing.values),
-            "hashed as written"
+            "the file must match the hashes computed while writing"
         );
         let object = match groups::root_hash(&hashing.values) {
             Some(object) => object,

@@ -111,14 +111,14 @@ fn received_bytes_are_never_overwritten() {
     let partial = begin(&dir, Some(1000), None);
     assert!(partial.write_at(300, &[1; 100]).unwrap());
     let parts = [Bytes::from(vec![2; 350]), Bytes::from(vec![2; 650])];
-    assert!(!partial.write_parts_at(0, &parts).unwrap(), "not all of it");
+    assert!(!partial.write_parts_at(0, &parts).unwrap(), "part of the range was already present");
     let expected = [vec![2; 300], vec![1; 100], vec![2; 600]].concat();
     assert_eq!(partial.read_bytes(0..1000).unwrap(), expected);
     assert!(!partial.write_at(0, &[3; 1000]).unwrap());
     assert_eq!(partial.seal(1000).unwrap().0, *blake3::hash(&expected).as_bytes());
     assert_eq!(partial.read_bytes(0..1000).unwrap(), expected);
     partial.suspend().unwrap();
-    assert!(partial.write_at(10, &[1; 10]).is_err(), "somebody else may have taken it up");
+    assert!(partial.write_at(10, &[1; 10]).is_err(), "a suspended download cannot be written");
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn missing_bytes_are_not_served() {
         assert!(partial.read_bytes(0..150).is_err() && partial.read_bytes(150..201).is_err());
         assert_eq!(partial.read_bytes(150..200).unwrap(), vec![1; 50]);
         assert!(partial.seal(1000).is_err(), "there are gaps");
-        assert_eq!(partial.write_at(950, &[0; 51]).is_err(), known, "past the end");
+        assert_eq!(partial.write_at(950, &[0; 51]).is_err(), known, "the write extends past the end");
     }
 }
 
@@ -258,7 +258,11 @@ fn journal_with_more_bytes_is_kept() {
     partial.write_journal(less).unwrap();
     let resumed = store.resume_partial(partial.plan().key).unwrap();
     assert_eq!(resumed.first_missing_range(0..4 * GROUP_BYTES), Some(2 * GROUP_BYTES..4 * GROUP_BYTES));
-    assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 2, "nothing else is left behind");
+    assert_eq!(
+        fs::read_dir(dir.path().join("partial")).unwrap().count(),
+        2,
+        "only the partial file and its journal remain"
+    );
 }
 
 #[test]
@@ -268,17 +272,17 @@ fn journal_update_is_due_after_enough_bytes_and_time() {
     let partial = store.begin_object(plan(URL, Some(3 * JOURNAL_BYTES))).unwrap();
     let piece = vec![1; usize::try_from(JOURNAL_BYTES).unwrap()];
     partial.write_at(0, &piece).unwrap();
-    assert!(!partial.is_journal_due(), "it has only just begun");
+    assert!(!partial.is_journal_due(), "the journal interval has not passed yet");
     clock.advance(JOURNAL_INTERVAL);
     assert!(partial.is_journal_due());
     partial.update_journal().unwrap();
     clock.advance(JOURNAL_INTERVAL);
-    assert!(!partial.is_journal_due(), "nothing new");
+    assert!(!partial.is_journal_due(), "no new data has arrived");
     partial.write_at(JOURNAL_BYTES, &piece).unwrap();
     assert!(partial.is_journal_due());
     let key = partial.plan().key;
     drop(partial);
-    assert_eq!(store.resume_partial(key).unwrap().present_bytes(), JOURNAL_BYTES, "what has been recorded");
+    assert_eq!(store.resume_partial(key).unwrap().present_bytes(), JOURNAL_BYTES, "only journalled bytes are resumed");
 }
 
 #[test]
@@ -310,7 +314,7 @@ async fn a_newer_download_of_the_same_key_wins() {
     let entry = newer.publish().unwrap();
     assert_eq!(store.lookup(entry.key).await.unwrap().unwrap().object, entry.object);
     assert_eq!(store.open_blob(&entry).await.unwrap().read_bytes(0..10).await.unwrap(), vec![2; 10]);
-    assert_eq!(older.read_bytes(0..10).unwrap(), vec![1; 10], "its readers are not disturbed");
+    assert_eq!(older.read_bytes(0..10).unwrap(), vec![1; 10], "existing readers keep their content");
 }
 
 #[test]

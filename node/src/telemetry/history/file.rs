@@ -239,7 +239,7 @@ mod tests {
             seen_older += usize::from(read.total() != history.total());
             assert!(read.hourly_totals(now, 9).len() >= 4);
         }
-        assert_eq!((seen_without, seen_older), (5, 1), "each record once, and the newer of the totals");
+        assert_eq!((seen_without, seen_older), (5, 1), "damage loses one record, or the newer totals");
         // Decoding a truncated file must not panic.
         for len in [0, 1, RECORD_BYTES - 1, RECORD_BYTES, RECORD_BYTES + 50, whole.len() - 1] {
             decode_history(&whole[..len], &LAYOUT);

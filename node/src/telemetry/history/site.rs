@@ -299,7 +299,7 @@ mod tests {
         let sum = known.site_totals(midnight);
         assert_eq!((sum.today.bytes_saved, sum.total.bytes_saved), (11, 11_110));
         known.merge("a clock of another century", kept(0, 1001), now);
-        assert_eq!(known.site_totals(midnight).today.bytes_saved, 1012, "it has been set");
+        assert_eq!(known.site_totals(midnight).today.bytes_saved, 1012, "the peer's clock has been corrected");
     }
 
     #[test]

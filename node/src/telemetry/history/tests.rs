@@ -47,7 +47,7 @@ fn gaps_and_expired_intervals_have_no_rate() {
     assert_eq!(series.upstream[356..], [Some(5), None, None, Some(15)], "30 bytes in the two seconds before");
     let recent = history.recent(TimeSpan::Hour, Timestamp(NOON + 30_000));
     assert_eq!((recent.start, recent.upstream), (NOON / 1000 + 20, vec![None, Some(15)]));
-    assert_eq!(series.upstream[355], None, "before the start");
+    assert_eq!(series.upstream[355], None, "no data before the first sample");
     // An hour later the query maps to the same slots, whose contents have now expired.
     let later = history.series(TimeSpan::Hour, Timestamp(NOON + 30_000 + 3_600_000));
     assert!(later.upstream.iter().all(Option::is_none));

@@ -61,7 +61,7 @@ async fn closed_connection_falls_back_to_another_address() {
         let mut visits = 0;
         while let Ok((mut stream, _)) = broken.accept().await {
             visits += 1;
-            assert_eq!(visits, 1, "it is asked last from now on");
+            assert_eq!(visits, 1, "the broken address is now tried last");
             read_request(&mut stream).await;
         }
     });
@@ -110,7 +110,11 @@ impl UnusedListener {
     }
 
     fn assert_unused(&self) {
-        assert_eq!(self.0.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock, "somebody has come");
+        assert_eq!(
+            self.0.accept().unwrap_err().kind(),
+            std::io::ErrorKind::WouldBlock,
+            "the listener received a connection"
+        );
     }
 }
 

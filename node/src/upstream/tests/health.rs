@@ -58,7 +58,7 @@ async fn retry_after_marks_url_busy_until_next_success() {
     assert!(client.outage_fault(&origin.url("/")).is_none());
     client.fetch(get(origin.url("/"))).await.unwrap();
     assert_eq!(client.outage_fault(&origin.url("/")).unwrap().label(), "status");
-    assert!(client.outage_fault(&origin.url("/other")).is_none(), "it speaks for its own path");
+    assert!(client.outage_fault(&origin.url("/other")).is_none(), "the status applies only to its own path");
     client.fetch(get(origin.url("/"))).await.unwrap();
     assert!(client.outage_fault(&origin.url("/")).is_none());
 }
@@ -101,7 +101,7 @@ async fn reachability_is_rechecked_after_record_expires() {
     }
     assert_eq!(origin.requests().len(), 2);
     let slow = Origin::start(vec![vec![Hang]]).await;
-    assert!(client.is_reachable(&slow.url("/")).await, "its answer may be on its way");
+    assert!(client.is_reachable(&slow.url("/")).await, "a slow server counts as reachable");
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     while client.is_reachable(&Url::parse(&format!("http://{unused}/")).unwrap()).await {}
 }

@@ -106,7 +106,7 @@ async fn play_script(
                 // The handshake fails if the client rejects the certificate.
                 let Ok(mut stream) = acceptor.accept(stream).await else { return };
                 for step in &script[index + 1..] {
-                    let Say(response) = step else { panic!("only answers in TLS") };
+                    let Say(response) = step else { panic!("only responses are supported after a TLS step") };
                     let Some(request) = read_request(&mut stream).await else { return };
                     log.lock().push(request);
                     stream.write_all(response.as_bytes()).await.unwrap();

@@ -179,7 +179,7 @@ mod tests {
         for cut in [0, 3, 8, 20, 34, whole.len() / 2, whole.len() - 1] {
             assert_eq!(object_name(&whole[..cut], 10), None, "{cut} bytes");
         }
-        assert_eq!(object_name(&[&whole[..], b"x"].concat(), 10), None, "more than there is");
+        assert_eq!(object_name(&[&whole[..], b"x"].concat(), 10), None, "trailing bytes are invalid");
         assert_eq!(object_name(b"<!doctype html><html><body>Please log in</body></html>", 10), None);
         assert_eq!(object_name(&[0; 100], 10), None);
         let is_noticed = |at: &usize| {
