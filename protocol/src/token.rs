@@ -193,7 +193,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(text in ".{0,60}") {
+        fn arbitrary_text_never_panics(text in ".{0,60}") {
             let _ = Token::parse(&text);
         }
     }

@@ -125,7 +125,7 @@ fn other_index_provides_digests_on_its_page() {
 
 /// A file that does not match the digest in its path is never stored.
 #[test]
-fn a_damaged_file_of_the_public_index_is_not_kept() {
+fn wheel_that_contradicts_the_digest_in_its_path_is_not_cached() {
     let (origin, node, _dir) = start_origin_and_node();
     let (bytes, place) = build_wheel("lab");
     let file = format!("/packages/{place}/lab-1.0-py3-none-any.whl");

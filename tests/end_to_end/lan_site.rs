@@ -260,7 +260,7 @@ fn a_drained_node_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_rolling_restart_under_load_costs_no_client_an_error() {
+fn rolling_restart_under_load_causes_no_client_error() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let mut site = start_site(&lan, 3);

@@ -129,7 +129,7 @@ fn dnf_downloads_through_a_metalink() {
 }
 
 #[test]
-fn a_distribution_still_counts_its_machines() {
+fn dnf_countme_is_forwarded_once_a_week_for_each_machine() {
     let (lists, mirror) = (Origin::start(), Origin::start());
     let mut node = Node::start(&[lists.address(), mirror.address()], "");
     lists.put(&format!("/metalink{QUERY}"), metalink(&[b"root"], &[mirror.url("/lab")]));
@@ -221,7 +221,7 @@ fn package_from_an_unknown_mirror_is_identified_by_content() {
 
 /// The index comes from one mirror and the package from another, which gives the package a long freshness lifetime.
 #[test]
-fn a_package_of_an_unknown_mirror_is_as_new_as_the_clients_metadata() {
+fn package_from_an_unknown_mirror_matches_the_clients_metadata() {
     let (one, two) = (Origin::start(), Origin::start());
     let node = Node::start(&[one.address(), two.address()], "");
     for day in 1..4 {

@@ -295,7 +295,7 @@ fn popular_object_is_replicated_without_an_upstream_request() {
 }
 
 #[test]
-fn a_wrong_byte_of_a_peer_reaches_no_client() {
+fn corrupt_peer_data_never_reaches_a_client() {
     let body = content(1, 3_000_000);
     // Corrupt the header, the hash list, the first group and a later group.
     for at in [3, 600, 40_000, 2_000_000] {

@@ -331,7 +331,7 @@ fn squid_that_blocks_packages_is_reported_with_a_remedy() {
 const TWO_CONNECTIONS: &str = "acl many maxconn 2\nhttp_access deny many\n";
 
 #[test]
-fn a_tunnel_waits_for_its_turn_at_a_squid_that_takes_two_connections() {
+fn tunnel_waits_when_squid_limits_connections() {
     let (origin, squid) = (Origin::start(), Squid::with(TWO_CONNECTIONS));
     let port = origin.address().rsplit_once(':').unwrap().1;
     let more = format!("proxy = \"http://{}\"\n[clients]\nconnect_ports = [{port}]\n", squid.address());
@@ -350,7 +350,7 @@ fn a_tunnel_waits_for_its_turn_at_a_squid_that_takes_two_connections() {
 }
 
 #[test]
-fn a_squid_that_takes_two_connections_of_a_machine_serves_a_node_with_three_clients() {
+fn three_clients_are_served_through_a_squid_limited_to_two_connections() {
     for (lines, file, refusal) in [
         (TWO_CONNECTIONS, "access.log", "TCP_DENIED/403"),
         ("client_ip_max_connections 2\n", "cache.log", "attempting more than"),

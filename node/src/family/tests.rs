@@ -170,7 +170,7 @@ fn countme_is_removed_only_from_mirror_list_cache_keys() {
 
 proptest::proptest! {
     #[test]
-    fn no_path_panics(path in "\\PC{0,60}") {
+    fn arbitrary_path_never_panics(path in "\\PC{0,60}") {
         if let Ok(url) = Url::parse(&format!("http://example.org/{path}")) {
             classify(&url);
             cache_key(&url);

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_borrowed_line_finds_its_owned_one() {
+    fn borrowed_request_line_matches_its_owned_form() {
         let cache: Cache<RequestLine, u8> = Cache::new(4);
         let line = RequestLineRef { form: TargetForm::Http, authority: "example.org", path: "/a" };
         cache.insert(line.to_line(), 1);

@@ -140,7 +140,7 @@ async fn upstream_rollback_is_served_after_hold_back() {
 }
 
 #[tokio::test]
-async fn a_repository_that_became_a_web_page_is_no_longer_called_current() {
+async fn web_page_replaces_metadata_only_after_the_hold_back_limit() {
     let lab = Fixture::new().await;
     lab.publish(1, &[PACKAGES_PATH]);
     assert_eq!((lab.served_day(RELEASE_PATH).await, lab.served_day(PACKAGES_PATH).await), (Some(1), Some(1)));

@@ -371,7 +371,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_document_panics(cut in 0..FEDORA_METALINK.len(), noise in "\\PC{0,8}") {
+        fn arbitrary_document_never_panics(cut in 0..FEDORA_METALINK.len(), noise in "\\PC{0,8}") {
             let at = (cut..).find(|at| FEDORA_METALINK.is_char_boundary(*at)).unwrap();
             let _ = parse_mirror_list(format!("{}{noise}{}", &FEDORA_METALINK[..at], &FEDORA_METALINK[at..]).as_bytes());
             let _ = parse_mirror_list(&FEDORA_METALINK.as_bytes()[..at]);

@@ -213,7 +213,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_line_panics(line in "[ -~\t]{0,60}") {
+        fn arbitrary_line_never_panics(line in "[ -~\t]{0,60}") {
             let mut headers = HeaderMap::new();
             if let Ok(value) = HeaderValue::from_str(&line) {
                 headers.insert(CACHE_CONTROL, value);

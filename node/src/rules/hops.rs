@@ -202,7 +202,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_value_panics(via in "\\PC{0,60}", cdn in "\\PC{0,60}") {
+        fn arbitrary_header_value_never_panics(via in "\\PC{0,60}", cdn in "\\PC{0,60}") {
             let mut headers = HeaderMap::new();
             for (name, value) in [(VIA, via), (CDN_LOOP, cdn)] {
                 if let Ok(value) = HeaderValue::try_from(value) {

@@ -216,7 +216,7 @@ mod tests {
         }
 
         #[test]
-        fn no_datagram_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_datagram_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = parse_query(&bytes);
         }
 

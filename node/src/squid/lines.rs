@@ -233,7 +233,7 @@ mod tests {
         }
 
         #[test]
-        fn no_line_panics(line in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn arbitrary_line_never_panics(line in prop::collection::vec(any::<u8>(), 0..100)) {
             let _ = (HelperLine::parse(&line), channel_id(&line));
         }
 

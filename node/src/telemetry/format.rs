@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn lines() {
+    fn each_format_matches_its_snapshot() {
         use config::AccessLog::*;
         insta::assert_snapshot!(formatted(Squid, &record()), @r##"1793526185.007     42 192.0.2.7 TCP_MISS/200 1234567 GET http://example.org/debian/pool/vim_9.1_amd64.deb - HIER_DIRECT/198.51.100.1 application/vnd.debian.binary-package"##);
         insta::assert_snapshot!(formatted(Combined, &record()), @r##"192.0.2.7 - - [01/Nov/2026:09:43:05 +0000] "GET http://example.org/debian/pool/vim_9.1_amd64.deb HTTP/1.1" 200 1234567 "-" "Debian APT-HTTP/1.3 (3.0.3)""##);
@@ -305,7 +305,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_line_of_printable_ascii_whatever_was_sent(url in ".*", method in ".*", agent in ".*", kind in ".*") {
+        fn any_request_is_logged_as_one_printable_ascii_line(url in ".*", method in ".*", agent in ".*", kind in ".*") {
             let mut r = record();
             (r.url, r.method) = (&url, &method);
             (r.user_agent, r.referer, r.content_type) = (Some(agent.as_str()), Some(url.as_str()), Some(kind.as_str()));

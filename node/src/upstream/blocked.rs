@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_in_place_of_a_package_names_the_proxy() {
+    fn block_page_error_names_the_proxy() {
         let proxy = ParentProxy { host: "squid.example.org".into(), port: 3128, credentials: None, is_tls: false };
         let url = Url::parse("http://example.org/a.rpm").unwrap();
         let html = (CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));

@@ -186,7 +186,7 @@ mod tests {
             let (kind, url) = line.split_once(' ').unwrap();
             let clean = redact(url);
             assert_eq!(clean.contains(REDACTED) || clean.len() < url.len(), kind == "private", "{line}: {clean}");
-            assert_eq!(redact(&clean), clean, "once is enough");
+            assert_eq!(redact(&clean), clean, "redaction is idempotent");
         }
     }
 

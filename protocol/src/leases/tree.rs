@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_site_is_a_chain() {
+    fn small_site_relays_in_a_chain() {
         let mut tree = RelayTree::new(node(0));
         let sources: Vec<_> = (1..=9).map(|number| tree.assign_source(node(number))).collect();
         assert_eq!(sources, (0..9).map(node).collect::<Vec<_>>());

@@ -87,7 +87,7 @@ impl Pair {
 }
 
 #[test]
-fn a_mirror_follows_its_owner() {
+fn replica_follows_its_owners_inventory() {
     let mut pair = Pair::new(1);
     pair.add(10);
     pair.settle();

@@ -124,7 +124,7 @@ fn near_a_group() -> impl Strategy<Value = u64> {
 
 proptest! {
     #[test]
-    fn no_bytes_panic(bytes: Vec<u8>, kind in 0u8..12, body: Vec<u8>) {
+    fn arbitrary_bytes_never_panic(bytes: Vec<u8>, kind in 0u8..12, body: Vec<u8>) {
         let _ = (GetRequest::decode(&bytes), ResponseFrame::decode(&bytes));
         let framed = encode_frame(kind, &body);
         let _ = (GetRequest::decode(&framed), ResponseFrame::decode(&framed));

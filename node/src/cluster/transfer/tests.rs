@@ -260,7 +260,7 @@ fn partial_response(total: Option<u64>) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_growing_object_is_followed_to_its_end() {
+async fn partial_object_is_streamed_to_its_end() {
     for (total, end) in [(Some(5), Some(([3; 32], 5))), (None, Some(([3; 32], 5))), (Some(5), None)] {
         let pieces = [&b"ab"[..], b"", b"cde"].map(|piece| frame(&ResponseFrame::Piece(piece.to_vec()))).concat();
         let sent = [partial_response(total), pieces, frame(&ResponseFrame::Complete(end))].concat();
@@ -281,7 +281,7 @@ async fn interrupted_growing_object_keeps_the_received_bytes() {
 }
 
 #[tokio::test]
-async fn a_growing_object_that_contradicts_itself_is_refused() {
+async fn inconsistent_partial_transfer_is_rejected() {
     let piece = frame(&ResponseFrame::Piece(b"abcd".to_vec()));
     let complete = |size| frame(&ResponseFrame::Complete(Some(([3; 32], size))));
     let lies = [
@@ -336,7 +336,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_of_a_peer_panic(bytes: Vec<u8>) {
+    fn arbitrary_peer_input_never_panics(bytes: Vec<u8>) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let partial = [partial_response(None), bytes.clone()].concat();
         for sent in [bytes, partial] {
