@@ -183,7 +183,7 @@ fn the_recipes_are_for_the_node_as_the_reader_reached_it() {
     ] {
         assert!(page.contains(text), "{text} is not in\n{page}");
     }
-    for client in family::clients_page() {
+    for client in family::clients() {
         assert!(page.contains(&text(client.title)));
     }
 }
