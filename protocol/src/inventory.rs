@@ -50,7 +50,9 @@ impl Inventory {
             if self.log.len() > LOG_MAX {
                 self.log.pop_front();
             }
-            self.sums[short as usize >> (usize::BITS - u32::from(Geometry::PAGE_BITS_MAX))] ^= checksum_term(short);
+            // Shift before narrowing, because `usize` may have only 32 bits.
+            let page = short >> (u64::BITS - u32::from(Geometry::PAGE_BITS_MAX));
+            self.sums[page as usize] ^= checksum_term(short);
         }
         changed
     }
