@@ -149,6 +149,7 @@ async fn receive_object(connection: &Connection, size: u64) {
         known_content: KnownContent::Nothing,
         want: RequestedPart::Content,
         spans: Vec::new(),
+        delegation: None,
     };
     let timeout = TransferTimeouts { first_byte: Duration::from_secs(60), stall: Duration::from_secs(60) };
     let reply =

@@ -20,7 +20,7 @@ use crate::identity::{Incarnation, Key, NodeId};
 use crate::inventory::Inventory;
 use crate::leases::{LeaseContext, Leases};
 use crate::membership::{Contact, Membership};
-use crate::message::{ADDRESSES_MAX, Head, Message, TopRequests, VERSION, VERSION_OLDEST};
+use crate::message::{ADDRESSES_MAX, Head, Message, Scope, TopRequests, VERSION, VERSION_OLDEST, ZoneReport};
 use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::popularity::{DecayingCounter, NAME_HALF_LIFE, Popularity};
@@ -30,6 +30,7 @@ use crate::replicas::InventoryReplicas;
 use crate::replication::Replication;
 use crate::time::Instant;
 use crate::uplink::Uplink;
+use crate::zones::{LeaseDetails, Zones};
 
 mod copies;
 mod dispatch;
@@ -40,14 +41,18 @@ mod peers;
 mod placements;
 mod profile;
 mod query;
+mod routing;
 mod self_connection;
+mod zones;
 
 pub use input::{ConnectionId, Input};
 pub use query::{MemberStatus, Status};
+pub use zones::NodeDetails;
 
 use peers::Peers;
 use placements::Placements;
 use profile::Profile;
+use routing::LeaseRequest;
 use self_connection::SelfConnections;
 
 /// The housekeeping interval.
@@ -74,6 +79,10 @@ const NAMES_MAX: usize = 8192;
 pub struct Config {
     /// The node's display name. Only the first 64 bytes are sent.
     pub name: String,
+    /// The configured name of the node's zone. Without one, the node finds its zone by measuring.
+    pub zone: Option<String>,
+    /// The version of the node's software, for display.
+    pub software_version: String,
     /// The TCP port on which the node serves clients, or zero if it is the port in `addresses`.
     pub client_port: u16,
     /// Addresses at which this node can be reached, best first. Only the first four are sent.
@@ -94,6 +103,8 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             name: String::new(),
+            zone: None,
+            software_version: String::new(),
             client_port: 0,
             addresses: Vec::new(),
             seeds: Vec::new(),
@@ -150,9 +161,19 @@ pub struct Cluster {
     requested_at: Instant,
     health: PeerHealth,
 
-    leases: Leases,
+    zones: Zones,
+    /// When to recompute the view of the zones, if anything has changed.
+    zones_due_at: Option<Instant>,
+    zones_refreshed_at: Instant,
+    /// The report that the peers have received, and the earliest time for the next one.
+    zone_report: ZoneReport,
+    zone_report_at: Instant,
+
+    site_leases: Leases,
+    zone_leases: Leases,
+    lease_requests: BTreeMap<Key, LeaseRequest>,
     /// The lease requests held back after a start or a suspension, until `starting_until` at the latest.
-    held: Vec<(Key, Option<NodeId>)>,
+    held: Vec<(Key, Option<NodeId>, LeaseDetails)>,
     starting_until: Instant,
     /// Whether this node has received a member list, or has found that its list matches a peer's.
     introduced: bool,
@@ -201,7 +222,7 @@ impl Cluster {
         let mut heads = Heads::default();
         heads.record(now, head, 0);
         let tick_at = now + random.jitter(TICK_INTERVAL / 2);
-        Self {
+        let mut cluster = Self {
             own,
             now,
             out: Outbox::default(),
@@ -227,7 +248,14 @@ impl Cluster {
             request_at: now,
             requested_at: Instant::default(),
             health: PeerHealth::new(own),
-            leases: Leases::default(),
+            zones: Zones::new(own, config.zone.clone()),
+            zones_due_at: Some(now),
+            zones_refreshed_at: now,
+            zone_report: ZoneReport::default(),
+            zone_report_at: now,
+            site_leases: Leases::new(Scope::Site),
+            zone_leases: Leases::new(Scope::Zone),
+            lease_requests: BTreeMap::new(),
             held: Vec::new(),
             starting_until: now + STARTUP_GRACE,
             introduced: false,
@@ -245,7 +273,9 @@ impl Cluster {
             left: false,
             config,
             random,
-        }
+        };
+        cluster.refresh_zones();
+        cluster
     }
 
     /// Processes one input and runs the timers that are due. If `now` is earlier than in a previous call, the previous
@@ -279,7 +309,10 @@ impl Cluster {
             (!self.held.is_empty()).then_some(self.starting_until),
             self.membership.deadline(),
             self.heads.deadline(),
-            self.leases.deadline(),
+            self.zones_due_at,
+            self.site_leases.deadline(),
+            self.zone_leases.deadline(),
+            self.lease_requests.values().filter_map(LeaseRequest::deadline).min(),
             self.revalidations.deadline(),
             self.purges.deadline(),
             self.replication.deadline(),
@@ -289,7 +322,6 @@ impl Cluster {
 
     fn handle_input(&mut self, input: Input) {
         let now = self.now;
-        let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
         match input {
             Input::Tick => {}
             Input::Discovered { address, peer } => {
@@ -314,6 +346,13 @@ impl Cluster {
             }
             Input::Received { from, bytes } => self.receive(from, &bytes),
             Input::Garbled(peer) => self.report_violation(peer, crate::output::PeerFault::Malformed),
+            Input::Paths(paths) => paths.into_iter().for_each(|(peer, path)| self.record_path(peer, path)),
+            Input::Probed { peer, took } => self.record_probe(peer, took),
+            Input::Downloaded { source, bytes, took } => self.record_download(source, bytes, took),
+            Input::InterfaceSpeed(speed) => self.zones.capacity.interface_speed = speed,
+            Input::ClientTraffic { bytes_per_second, waiting_clients } => {
+                self.zones.capacity.record(now, bytes_per_second, waiting_clients);
+            }
             Input::Stored(key) => self.set_cached(key, true),
             Input::Removed(key) => self.set_cached(key, false),
             Input::Load { load, free_space, bytes } => self.set_load(load, free_space, bytes),
@@ -324,12 +363,17 @@ impl Cluster {
             Input::Requested(key) => self.replication.record_requests(now, key, 1),
             Input::RequestedOften { key, times } => self.replication.record_requests(now, key, times),
             Input::RequestedName { name, amount } => self.requested_name(&name, amount),
-            Input::RequestLease { key, broken } => self.held.push((key, broken)),
-            Input::Progress(key) => self.leases.record_progress(now, key),
-            Input::Ended { key, stored } => self.leases.end_download(&context, key, stored, &mut self.out),
-            Input::QueryFreshness { key, age } => self.revalidations.query(&context, key, age, &mut self.out),
+            Input::RequestLease { key, broken, details } => self.held.push((key, broken, details)),
+            Input::Progress(key) => self.with_all_leases(|leases, _, _| leases.record_progress(now, key)),
+            Input::Ended { key, stored } => self.release_leases(key, stored),
+            Input::QueryFreshness { key, age } => {
+                self.refresh_zones();
+                self.with_revalidations(|revalidations, context, out| revalidations.query(context, key, age, out));
+            }
             Input::Revalidated { key, version, ago } => {
-                self.revalidations.report(&context, key, version, ago, &mut self.out);
+                self.with_revalidations(|revalidations, context, out| {
+                    revalidations.report(context, key, version, ago, out)
+                });
             }
             Input::Purge { id, target: what, cause, response } => {
                 let peers: Vec<NodeId> = self.peers.greeted_peers().collect();
@@ -351,12 +395,17 @@ impl Cluster {
         let now = self.now;
         let events = self.membership.advance(now);
         self.handle_membership_events(events);
+        if self.zones_due_at.is_some_and(|at| at <= now) {
+            self.refresh_zones();
+        }
         self.send_lease_requests();
-        let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
-        self.leases.advance(&context, &mut self.out);
+        self.advance_leases();
         self.revalidations.advance(now, &mut self.out);
         self.purges.advance(now, &mut self.out);
-        let coordinators = &self.coordinators;
+        let coordinators = match self.first_scope() {
+            Scope::Site => &self.coordinators,
+            Scope::Zone => &self.zones.view.coordinators,
+        };
         let coordinator = |key| crate::rendezvous::coordinator(key, coordinators.iter().copied());
         self.replication.report(now, self.own, coordinator, &mut self.out);
         self.gossip();
@@ -376,11 +425,16 @@ impl Cluster {
         if self.held.is_empty() || (self.is_starting() && self.held.len() < HELD_MAX) {
             return;
         }
-        for (key, broken) in core::mem::take(&mut self.held) {
-            let holder = broken.is_none().then(|| self.holder_for(self.own, key)).flatten();
-            let context = LeaseContext { now: self.now, own: self.own, coordinators: &self.coordinators };
-            self.leases.request_lease(&context, key, broken, holder, &mut self.out);
+        for (key, broken, details) in core::mem::take(&mut self.held) {
+            self.request_lease(key, broken, details);
         }
+    }
+
+    fn with_revalidations(&mut self, action: impl FnOnce(&mut Revalidations, &LeaseContext<'_>, &mut Outbox)) {
+        let (coordinators, response_times) =
+            (&self.zones.view.revalidation_coordinators, self.membership.response_times());
+        let context = LeaseContext { now: self.now, own: self.own, coordinators, response_times };
+        action(&mut self.revalidations, &context, &mut self.out);
     }
 
     /// Returns whether this node has just started or resumed and is still waiting for the member list or a peer's
@@ -399,7 +453,8 @@ impl Cluster {
         self.tick_at = now + TICK_INTERVAL;
         self.ticks += 1;
         self.dial_at = now;
-        self.leases.expire(now);
+        self.with_all_leases(|leases, _, _| leases.expire(now));
+        self.maintain_zones();
         self.revalidations.expire(now);
         self.purges.expire(now);
         self.peers.expire(now);

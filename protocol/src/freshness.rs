@@ -49,7 +49,7 @@ impl Revalidations {
         match coordinator(key, context.coordinators.iter().copied()) {
             _ if self.pending.len() >= KNOWN_MAX => out.push(Output::Revalidate(key)),
             Some(coordinator) if coordinator != context.own => {
-                self.pending.insert(key, (coordinator, context.now + QUERY_TIMEOUT));
+                self.pending.insert(key, (coordinator, context.deadline_for(coordinator, QUERY_TIMEOUT)));
                 out.send(coordinator, Message::FreshnessQuery(key, millis(age)));
             }
             _ => {
@@ -203,6 +203,7 @@ fn millis(duration: Duration) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::response_times::ResponseTimes;
 
     const KEY: Key = Key([9; 16]);
     const VERSION: Version = Version([4; 16]);
@@ -225,7 +226,12 @@ mod tests {
         let responses: Vec<_> = out.messages().into_iter().map(|(_, message)| message).collect();
         assert_eq!(responses[0], Message::Freshness(KEY, Freshness::Revalidate));
         assert!(responses[1..].iter().all(|response| *response == Message::Freshness(KEY, Freshness::Wait)));
-        let context = LeaseContext { now: at(300), own: node(1), coordinators: &coordinators };
+        let context = LeaseContext {
+            now: at(300),
+            own: node(1),
+            coordinators: &coordinators,
+            response_times: ResponseTimes::lan(),
+        };
         coordinator.handle_report(&context, node(2), KEY, Some(VERSION), 250, &mut out);
         let state = Message::Freshness(KEY, Freshness::Known { version: VERSION, age: 250, by: node(2) });
         assert_eq!(out.messages(), [3, 4, 5].map(|requester| (node(requester), state.clone())));
@@ -245,7 +251,12 @@ mod tests {
         (2..=4).for_each(|requester| coordinator.handle_query(at(0), node(requester), KEY, 0, &mut out));
         out.messages();
         coordinator.handle_report(
-            &LeaseContext { now: at(10), own: node(1), coordinators: &coordinators },
+            &LeaseContext {
+                now: at(10),
+                own: node(1),
+                coordinators: &coordinators,
+                response_times: ResponseTimes::lan(),
+            },
             node(2),
             KEY,
             None,
@@ -264,7 +275,12 @@ mod tests {
         let (mut requester, mut out) = (Revalidations::default(), Outbox::default());
         let coordinators = [node(1)];
         requester.query(
-            &LeaseContext { now: at(0), own: node(2), coordinators: &coordinators },
+            &LeaseContext {
+                now: at(0),
+                own: node(2),
+                coordinators: &coordinators,
+                response_times: ResponseTimes::lan(),
+            },
             KEY,
             Duration::from_secs(1),
             &mut out,

@@ -32,18 +32,26 @@ pub enum RequestOutcome {
 /// The peers from which an object can be downloaded.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FetchPlan {
-    /// The peers to try, best first. If the list is empty or [`Self::is_sole`] is true, request a download lease
+    /// The peers in this zone, best first. If the list is empty or [`Self::is_sole`] is true, request a download lease
     /// instead.
     pub sources: Vec<Source>,
+    /// The peers in other zones, best first. Read from them only if a lease request leads there, or as a last resort.
+    pub far_sources: Vec<Source>,
     /// Whether to cache the object locally. This is not worthwhile if several peers have it and local demand is low.
     pub keep: bool,
 }
 
 impl FetchPlan {
-    /// Returns whether exactly one other node has the object. The caller should then still request a download lease:
-    /// other nodes may need the object at the same time, and the key's coordinator knows which of them can relay it.
+    /// Returns whether exactly one other node of this zone has the object. The caller should then still request a
+    /// download lease: other nodes may need the object at the same time, and the key's coordinator knows which of them
+    /// can relay it.
     pub fn is_sole(&self) -> bool {
         self.sources.len() == 1
+    }
+
+    /// Returns the peers in this zone, followed by those in other zones.
+    pub fn into_all_sources(self) -> impl Iterator<Item = Source> {
+        self.sources.into_iter().chain(self.far_sources)
     }
 }
 

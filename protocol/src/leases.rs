@@ -6,19 +6,23 @@
 //!
 //! If the coordinator does not respond, the request goes to the deputy. If the deputy does not respond either, the node
 //! falls back to upstream, so a broken site never breaks a download.
+//!
+//! A node runs one instance of [`Leases`] for each [`Scope`]. They differ only in their coordinators.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::identity::{Key, NodeId};
-use crate::message::{KEYS_MAX, LeaseVerdict, Message};
+use crate::message::{KEYS_MAX, LeaseVerdict, Scope};
 use crate::outbox::Outbox;
 use crate::output::Output;
 use crate::rendezvous::coordinator_and_deputy;
+use crate::response_times::ResponseTimes;
 use crate::time::Instant;
 use crate::wire::BoundedVec;
 
+mod aliases;
 mod tree;
 
 use tree::RelayTree;
@@ -48,14 +52,18 @@ pub(crate) struct LeaseContext<'a> {
     pub(crate) own: NodeId,
     /// The nodes that can be coordinators: the live, connected members, and this node unless it is draining.
     pub(crate) coordinators: &'a [NodeId],
+    pub(crate) response_times: &'a ResponseTimes,
 }
 
 /// This node's pending lease requests, the leases that it holds, and the downloads that it coordinates.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Leases {
+    scope: Scope,
     pending: BTreeMap<Key, PendingLeaseRequest>,
     /// The leases held, each with the time at which its download last made progress.
     leases: BTreeMap<Key, Instant>,
+    /// The key of the URL that is leased together with the key of a digest.
+    aliases: BTreeMap<Key, Key>,
     renew_at: Instant,
     downloads: BTreeMap<Key, LeasedDownload>,
     silent_until: BTreeMap<NodeId, Instant>,
@@ -77,10 +85,17 @@ struct LeasedDownload {
     tree: RelayTree,
     /// Whether the node at the root of the tree has the complete object.
     is_complete: bool,
+    /// Whether the node at the root has only requested the content by its digest, and may itself be following a node.
+    is_provisional: bool,
     until: Instant,
 }
 
 impl LeaseContext<'_> {
+    /// Returns the deadline for a response from `peer` that takes at most `timeout` on a LAN.
+    pub(crate) fn deadline_for(&self, peer: NodeId, timeout: Duration) -> Instant {
+        self.now + timeout.max(self.response_times.of(peer))
+    }
+
     /// Returns the coordinator and the deputy for `key`, skipping nodes that were recently unresponsive.
     fn coordinators(&self, key: Key, silent: &BTreeMap<NodeId, Instant>) -> (Option<NodeId>, Option<NodeId>) {
         let speaks = |node: &NodeId| silent.get(node).is_none_or(|until| *until <= self.now);
@@ -89,6 +104,18 @@ impl LeaseContext<'_> {
 }
 
 impl Leases {
+    pub(crate) fn new(scope: Scope) -> Self {
+        Self {
+            scope,
+            pending: BTreeMap::new(),
+            leases: BTreeMap::new(),
+            aliases: BTreeMap::new(),
+            renew_at: Instant::default(),
+            downloads: BTreeMap::new(),
+            silent_until: BTreeMap::new(),
+        }
+    }
+
     /// Requests a download lease for `key`. `holder` is a peer that probably has the object, and `broken` is a source
     /// that has just failed.
     pub(crate) fn request_lease(
@@ -106,10 +133,16 @@ impl Leases {
                 self.resolve(context, key, verdict, holder, out);
             }
             Some(coordinator) if self.pending.len() < DOWNLOADS_MAX => {
-                out.send(coordinator, Message::LeaseRequest(key, broken));
+                out.send(coordinator, self.scope.request(key, broken));
                 self.pending.insert(
                     key,
-                    PendingLeaseRequest { broken, holder, coordinator, deputy, until: context.now + REQUEST_TIMEOUT },
+                    PendingLeaseRequest {
+                        broken,
+                        holder,
+                        coordinator,
+                        deputy,
+                        until: context.deadline_for(coordinator, REQUEST_TIMEOUT),
+                    },
                 );
             }
             _ => out.push(fallback_verdict(key, holder)),
@@ -137,7 +170,7 @@ impl Leases {
         out: &mut Outbox,
     ) {
         let verdict = self.decide(context, from, key, broken, holder);
-        out.send(from, Message::Verdict(key, verdict));
+        out.send(from, self.scope.verdict(key, verdict));
     }
 
     /// Handles a coordinator's response to a lease request.
@@ -166,8 +199,8 @@ impl Leases {
                 continue;
             };
             if download.tree.fetcher() == from {
-                download.until = now + LEASE_TTL;
-            } else if now >= download.until {
+                (download.until, download.is_provisional) = (now + LEASE_TTL, false);
+            } else if now >= download.until || download.is_provisional {
                 *download = LeasedDownload::new(from, now);
             }
         }
@@ -182,7 +215,10 @@ impl Leases {
             return;
         }
         match self.downloads.get_mut(&key).filter(|download| download.tree.fetcher() == from) {
-            Some(download) => (download.is_complete, download.until) = (true, now + FINISHED_RETENTION),
+            Some(download) => {
+                (download.is_complete, download.is_provisional) = (true, false);
+                download.until = now + FINISHED_RETENTION;
+            }
             // `from` certainly has the object, whereas the previously recorded source may no longer have it.
             None => self.add_download(key, LeasedDownload::complete_at(from, now)),
         }
@@ -190,16 +226,18 @@ impl Leases {
 
     /// Records progress on one of this node's downloads.
     pub(crate) fn record_progress(&mut self, now: Instant, key: Key) {
-        if let Some(last) = self.leases.get_mut(&key) {
-            *last = now;
+        for key in core::iter::once(key).chain(self.aliases.get(&key).copied()) {
+            self.leases.entry(key).and_modify(|last| *last = now);
         }
     }
 
     /// Releases the lease for one of this node's downloads.
     pub(crate) fn end_download(&mut self, context: &LeaseContext<'_>, key: Key, stored: bool, out: &mut Outbox) {
         self.pending.remove(&key);
-        if self.leases.remove(&key).is_some() {
-            self.report_ended(context, key, stored, out);
+        for key in core::iter::once(key).chain(self.aliases.remove(&key)) {
+            if self.leases.remove(&key).is_some() {
+                self.report_ended(context, key, stored, out);
+            }
         }
     }
 
@@ -215,7 +253,7 @@ impl Leases {
             if node == context.own {
                 self.record_ended(context.now, context.own, key, stored);
             } else {
-                out.send(node, Message::Ended(key, stored));
+                out.send(node, self.scope.end(key, stored));
             }
         }
     }
@@ -271,13 +309,13 @@ impl Leases {
                 self.resolve(context, key, verdict, asked.holder, out);
             }
             Some(deputy) => {
-                out.send(deputy, Message::LeaseRequest(key, asked.broken));
+                out.send(deputy, self.scope.request(key, asked.broken));
                 self.pending.insert(
                     key,
                     PendingLeaseRequest {
                         coordinator: deputy,
                         deputy: None,
-                        until: context.now + REQUEST_TIMEOUT,
+                        until: context.deadline_for(deputy, REQUEST_TIMEOUT),
                         ..asked
                     },
                 );
@@ -352,7 +390,7 @@ impl Leases {
                 continue;
             }
             for some in keys.chunks(KEYS_MAX) {
-                out.send(node, Message::Renew(BoundedVec::truncated(some.iter().copied())));
+                out.send(node, self.scope.renewal(BoundedVec::truncated(some.iter().copied())));
             }
         }
     }
@@ -400,11 +438,11 @@ fn fallback_verdict(key: Key, holder: Option<NodeId>) -> Output {
 
 impl LeasedDownload {
     fn new(fetcher: NodeId, now: Instant) -> Self {
-        Self { tree: RelayTree::new(fetcher), is_complete: false, until: now + LEASE_TTL }
+        Self { tree: RelayTree::new(fetcher), is_complete: false, is_provisional: false, until: now + LEASE_TTL }
     }
 
     fn complete_at(holder: NodeId, now: Instant) -> Self {
-        Self { tree: RelayTree::new(holder), is_complete: true, until: now + FINISHED_RETENTION }
+        Self { tree: RelayTree::new(holder), is_complete: true, is_provisional: false, until: now + FINISHED_RETENTION }
     }
 }
 

@@ -19,6 +19,7 @@ mod heads;
 mod health;
 mod identity;
 mod inventory;
+mod label;
 mod leases;
 mod membership;
 pub mod message;
@@ -30,6 +31,7 @@ mod random;
 pub mod rendezvous;
 mod replicas;
 mod replication;
+mod response_times;
 mod schedule;
 pub mod sources;
 mod time;
@@ -37,14 +39,17 @@ pub mod token;
 pub mod transfer;
 mod uplink;
 pub mod wire;
+mod zones;
 
-pub use cluster::{Cluster, Config, ConnectionId, Input, MemberStatus, Status};
+pub use cluster::{Cluster, Config, ConnectionId, Input, MemberStatus, NodeDetails, Status};
 pub use health::{FetchPlan, RequestOutcome, Source};
 pub use identity::{Incarnation, Key, NodeId, Version};
+pub use label::Label;
 pub use message::Lane;
 pub use output::{Output, PeerFault};
 pub use popularity::REQUEST_WEIGHT;
 pub use time::Instant;
+pub use zones::{LeaseDetails, PROBE_BYTES, PROBE_TIMEOUT, Path, Route};
 
 #[cfg(test)]
 mod tests {

@@ -1,8 +1,9 @@
 //! Tracks the live members of the site with the SWIM protocol. This is the only module that uses the `foca` crate.
 //!
-//! There are three additions to plain SWIM. A node keeps announcing itself to a connected peer until that peer is a
+//! There are five additions to plain SWIM. A node keeps announcing itself to a connected peer until that peer is a
 //! member. The caller exchanges full member lists. A node that was suspended gives its peers time to respond before it
-//! declares any of them dead.
+//! declares any of them dead. The timers grow with the round trip to the member in question. A member is not declared
+//! dead while it responds to this node (see [`suspects`]).
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -16,8 +17,13 @@ use foca::{Foca, NoCustomBroadcast, Notification, Timer};
 use crate::identity::{Incarnation, NodeId};
 use crate::message::{MemberState, SWIM_MAX};
 use crate::random::{Random, mix};
+use crate::response_times::ResponseTimes;
 use crate::schedule::Schedule;
 use crate::time::Instant;
+
+mod suspects;
+
+use suspects::{SuspectAction, Suspects};
 
 /// The maximum packet size, including the two node IDs. The IDs are not sent, because the connection identifies both
 /// nodes.
@@ -27,6 +33,8 @@ const IDENTITIES_MAX: usize = 32;
 const KNOWN_MAX: usize = 4096;
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1100);
+/// A suspicion lasts for at least this many response times of the suspect.
+const SUSPICION_RESPONSES: u32 = 4;
 /// A timer that fires this late indicates that this node was suspended.
 const SUSPEND_THRESHOLD: Duration = Duration::from_millis(700);
 /// The maximum number of timers handled in one call.
@@ -86,6 +94,22 @@ struct FocaRuntime {
     next_timer: u64,
     noted: Vec<FocaEvent>,
     finding_out: bool,
+    response_times: ResponseTimes,
+    /// The response time of the member that is being probed.
+    probe_time: Duration,
+    suspects: Suspects,
+}
+
+impl FocaRuntime {
+    /// Returns how long `node` must stay silent under suspicion before it is declared dead.
+    fn suspicion_of(&self, node: NodeId) -> Duration {
+        SUSPICION_TIMEOUT.max(self.response_times.of(node) * SUSPICION_RESPONSES)
+    }
+
+    fn set_timer(&mut self, timer: Timer<Contact>, at: Instant) {
+        self.next_timer += 1;
+        self.timers.insert((at, self.next_timer), timer);
+    }
 }
 
 impl Membership {
@@ -151,9 +175,39 @@ impl Membership {
     }
 
     /// Stops sending announcements to a peer.
-    pub(crate) fn peer_disconnected(&mut self, peer: NodeId) {
+    fn stop_announcing(&mut self, peer: NodeId) {
         self.strangers.remove(&peer);
         self.announcements.set(peer, None);
+    }
+
+    pub(crate) const fn response_times(&self) -> &ResponseTimes {
+        &self.runtime.response_times
+    }
+
+    pub(crate) const fn response_times_mut(&mut self) -> &mut ResponseTimes {
+        &mut self.runtime.response_times
+    }
+
+    /// Records that a message from `peer` has arrived, which ends any suspicion.
+    pub(crate) fn heard(&mut self, peer: NodeId) {
+        self.runtime.suspects.remove(peer);
+    }
+
+    /// Records that the connection to `peer` has closed. A report of its death can then no longer be checked.
+    pub(crate) fn connection_closed(&mut self, now: Instant, peer: NodeId) {
+        self.stop_announcing(peer);
+        self.runtime.response_times.forget(peer);
+        self.runtime.suspects.accept_report(now, peer);
+    }
+
+    /// Checks a doubtful report that `contact` is down: the member is pinged, and declared down unless it responds.
+    /// Returns false if the report does not concern a live member, so that there is nothing to check.
+    pub(crate) fn check_reported_death(&mut self, now: Instant, contact: Contact) -> bool {
+        let is_live = self.live.get(&contact.node) == Some(&contact);
+        if is_live {
+            self.runtime.suspects.insert(now, contact, Some(now + self.runtime.suspicion_of(contact.node)));
+        }
+        is_live
     }
 
     /// Merges a peer's view of the members. If `tell` is set, changes are also gossiped to other nodes.
@@ -194,13 +248,25 @@ impl Membership {
         self.take_events()
     }
 
-    /// Handles a membership packet from a peer. Returns `None` if the packet is malformed.
-    pub(crate) fn receive(&mut self, now: Instant, from: NodeId, packet: &[u8]) -> Option<Vec<MembershipEvent>> {
+    /// Handles a membership packet from a peer. Returns `None` if the packet is malformed. `is_credible` tells
+    /// whether to accept the peer's report that a node is down without checking it.
+    pub(crate) fn receive(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        packet: &[u8],
+        is_credible: impl Fn(NodeId) -> bool,
+    ) -> Option<Vec<MembershipEvent>> {
         self.runtime.now = now;
         let mut whole = Vec::with_capacity(IDENTITIES_MAX + packet.len());
         whole.extend_from_slice(&from.0);
         whole.extend_from_slice(&self.own_contact().node.0);
         whole.extend_from_slice(packet);
+        for (contact, end) in suspects::reported_deaths(&whole) {
+            if !is_credible(contact.node) && self.check_reported_death(now, contact) {
+                suspects::neutralise_entry(&mut whole, end);
+            }
+        }
         let is_known = self.known_count() < KNOWN_MAX || self.live.contains_key(&from);
         let sense = !is_known
             || !matches!(
@@ -229,7 +295,7 @@ impl Membership {
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let timer = self.runtime.timers.keys().next().map(|(at, _)| *at);
-        timer.into_iter().chain(self.announcements.next()).min()
+        timer.into_iter().chain(self.announcements.next()).chain(self.runtime.suspects.deadline()).min()
     }
 
     /// Fires the timers and sends the announcements that are due.
@@ -250,16 +316,29 @@ impl Membership {
                 let _ = self.foca.announce(*peer, &mut self.runtime);
             }
         }
+        while let Some(action) = self.runtime.suspects.poll(now) {
+            let _ = match action {
+                // Every version responds to an announcement, and foca has no other way to ping a chosen member.
+                SuspectAction::Ping(contact) => self.foca.announce(contact, &mut self.runtime),
+                SuspectAction::DeclareDown(contact) => {
+                    self.foca.apply_many(core::iter::once(foca::Member::down(contact)), false, &mut self.runtime)
+                }
+            };
+        }
         self.take_events()
     }
 
     fn fire_timer(&mut self, late: Duration, timer: Timer<Contact>) {
-        let verdict = matches!(timer, Timer::ChangeSuspectToDown { .. });
-        if verdict && late > SUSPEND_THRESHOLD {
-            foca::Runtime::submit_after(&mut self.runtime, timer, SUSPICION_TIMEOUT);
-            return;
+        if let Timer::ChangeSuspectToDown { member_id: Contact { node, .. }, .. } = timer {
+            let Some(since) = self.runtime.suspects.silent_since(node) else { return };
+            let since = if late > SUSPEND_THRESHOLD { self.runtime.now } else { since };
+            let due = since + self.runtime.suspicion_of(node);
+            if self.runtime.now < due {
+                return self.runtime.set_timer(timer, due);
+            }
+            self.runtime.suspects.remove(node);
+            self.runtime.finding_out = true;
         }
-        self.runtime.finding_out = verdict;
         // The only possible error is an incomplete probe after a suspension, and foca has already started the next
         // probe.
         let _ = self.foca.handle_timer(timer, &mut self.runtime);
@@ -287,7 +366,14 @@ impl Membership {
                 // Only a live member needs events here. If a dead node comes alive, foca follows with an `Up`; if a
                 // live node's new incarnation is dead, it follows with a `Down`.
                 FocaEvent::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
-                    for event in [MembershipEvent::Down(new.node, false), MembershipEvent::Up(new)] {
+                    // A node that rejoins moves to the next incarnation, whereas a restart skips many.
+                    let has_restarted =
+                        self.live.get(&new.node).is_some_and(|old| old.incarnation.next() != new.incarnation);
+                    for event in has_restarted
+                        .then_some(MembershipEvent::Down(new.node, false))
+                        .into_iter()
+                        .chain([MembershipEvent::Up(new)])
+                    {
                         self.keep_up(&event);
                         events.push(event);
                     }
@@ -301,7 +387,7 @@ impl Membership {
     fn keep_up(&mut self, event: &MembershipEvent) {
         let old = match event {
             MembershipEvent::Up(contact) => {
-                self.peer_disconnected(contact.node);
+                self.stop_announcing(contact.node);
                 self.sum ^= checksum_term(contact);
                 self.live.insert(contact.node, *contact)
             }
@@ -310,6 +396,7 @@ impl Membership {
         };
         if let Some(old) = old {
             self.sum ^= checksum_term(&old);
+            self.runtime.suspects.remove(old.node);
         }
     }
 }
@@ -380,8 +467,20 @@ impl foca::Runtime<Contact> for FocaRuntime {
     }
 
     fn submit_after(&mut self, event: Timer<Contact>, after: Duration) {
-        self.next_timer += 1;
-        self.timers.insert((self.now + after, self.next_timer), event);
+        let needed = match &event {
+            Timer::SendIndirectProbe { probed_id, .. } => {
+                self.probe_time = self.response_times.of(probed_id.node);
+                self.probe_time / 2
+            }
+            // The start of the next probe is also the deadline of the current one.
+            Timer::ProbeRandomMember(_) => core::mem::take(&mut self.probe_time),
+            Timer::ChangeSuspectToDown { member_id, .. } => {
+                self.suspects.insert(self.now, *member_id, None);
+                self.suspicion_of(member_id.node)
+            }
+            _ => Duration::ZERO,
+        };
+        self.set_timer(event, self.now + after.max(needed));
     }
 }
 

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::fingerprints::Geometry;
 use crate::identity::{Incarnation, Key, NodeId, Version};
+use crate::label::Label;
 use crate::wire::{
     self, Appended, BODY_MAX, BoundedBytes, BoundedVec, Extended, ExtendedVec, Header, WireError, encode_frame,
     split_frame,
@@ -274,6 +275,47 @@ pub struct TopRequests {
     pub names: BoundedVec<NameDemand, TOPS_MAX>,
 }
 
+/// A node's zone and capacity. It is sent after the `Hello` and whenever it changes. A node that has not sent one does
+/// not support zones, and receives no other message about them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ZoneReport {
+    /// The name of the sender's zone.
+    pub zone: Label,
+    /// Whether the name is configured on the sender.
+    pub is_configured: bool,
+    /// Whether the sender's zone downloads through another zone.
+    pub has_parent: bool,
+    /// The rate at which the sender can serve clients, in Mbit/s.
+    pub weight: u32,
+    /// The speed of the sender's network interface, in Mbit/s.
+    pub interface_speed: Option<u32>,
+    /// The best rate that the sender has measured from upstream, in bytes per second.
+    pub upstream_rate: Option<u64>,
+    /// The sender's software version.
+    pub version: Label,
+}
+
+/// A measurement of the link to another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Measurement {
+    /// The rate of downloads from that node, in bytes per second.
+    Rate(u64),
+    /// The result of a probe.
+    Probe {
+        /// Whether the link is fast enough for both ends to be in one zone.
+        is_fast: bool,
+    },
+}
+
+/// The nodes for which a download lease is exclusive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scope {
+    /// All nodes.
+    Site,
+    /// The nodes of one zone.
+    Zone,
+}
+
 /// The maximum number of addresses advertised for one node.
 pub const ADDRESSES_MAX: usize = 4;
 /// The maximum length of a node's display name, in bytes.
@@ -362,6 +404,23 @@ pub enum Message {
     /// Reports that an upstream has rate-limited the sender for the given number of seconds. The backoff applies to the
     /// whole site, and all nodes derive the same key for the upstream.
     BackOff(Key, u32),
+    /// The sender's zone and capacity.
+    Zone(ZoneReport),
+    /// Shares a measurement of the link to the given node with a neighbour that uses the same link.
+    Measured(NodeId, Measurement),
+    /// Like `LeaseRequest`, for the zone's lease.
+    ZoneLeaseRequest(Key, Option<NodeId>),
+    /// The response to `ZoneLeaseRequest`.
+    ZoneVerdict(Key, LeaseVerdict),
+    /// Like `Renew`, for the zone's leases.
+    ZoneRenew(BoundedVec<Key, KEYS_MAX>),
+    /// Like `Ended`, for the zone's lease.
+    ZoneEnded(Key, bool),
+    /// Tells the coordinator of the second key, a URL, that the sender is requesting a lease for the same content under
+    /// the first key, a digest.
+    AliasRequest(Scope, Key, Key),
+    /// The response to `AliasRequest`: the key of the digest, and the node that is downloading the URL, if any.
+    AliasVerdict(Key, Option<NodeId>),
 }
 
 /// The transport for a message.
@@ -458,6 +517,14 @@ kinds! {
     Purged(id, objects) = 24, Stream, 64;
     UsesUplink(is_used) = 25, Stream, 64;
     BackOff(upstream, seconds) = 26, Stream, 64;
+    Zone(report) = 27, Stream, 1024;
+    Measured(node, measurement) = 28, Stream, 128;
+    ZoneLeaseRequest(key, broken) = 29, Stream, 128;
+    ZoneVerdict(key, verdict) = 30, Stream, 128;
+    ZoneRenew(keys) = 31, Stream, 8192;
+    ZoneEnded(key, stored) = 32, Stream, 128;
+    AliasRequest(scope, key, alias) = 33, Stream, 128;
+    AliasVerdict(key, fetcher) = 34, Stream, 128;
 }
 
 impl Message {
@@ -516,6 +583,36 @@ impl Extended for Member {
         }
         self.name = name;
         self.client_port = client_port;
+    }
+}
+
+impl Scope {
+    pub(crate) const fn request(self, key: Key, broken: Option<NodeId>) -> Message {
+        match self {
+            Self::Site => Message::LeaseRequest(key, broken),
+            Self::Zone => Message::ZoneLeaseRequest(key, broken),
+        }
+    }
+
+    pub(crate) const fn verdict(self, key: Key, verdict: LeaseVerdict) -> Message {
+        match self {
+            Self::Site => Message::Verdict(key, verdict),
+            Self::Zone => Message::ZoneVerdict(key, verdict),
+        }
+    }
+
+    pub(crate) const fn renewal(self, keys: BoundedVec<Key, KEYS_MAX>) -> Message {
+        match self {
+            Self::Site => Message::Renew(keys),
+            Self::Zone => Message::ZoneRenew(keys),
+        }
+    }
+
+    pub(crate) const fn end(self, key: Key, stored: bool) -> Message {
+        match self {
+            Self::Site => Message::Ended(key, stored),
+            Self::Zone => Message::ZoneEnded(key, stored),
+        }
     }
 }
 

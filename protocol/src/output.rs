@@ -1,5 +1,6 @@
 //! The actions and notifications that the state machine produces for its driver.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use core::net::SocketAddr;
@@ -8,6 +9,7 @@ use core::time::Duration;
 use crate::cluster::ConnectionId;
 use crate::identity::{Incarnation, Key, NodeId, Version};
 use crate::message::{Lane, PurgeCause, PurgeTarget};
+use crate::zones::Route;
 
 /// An action for the driver to perform, or a notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +42,15 @@ pub enum Output {
         /// The address that the member advertises.
         address: Option<SocketAddr>,
     },
+    /// The number of zones or this zone's parent has changed. This output is only for logs.
+    ZonesChanged {
+        /// The number of zones in the site.
+        zones: usize,
+        /// The name of this node's zone.
+        own: String,
+        /// The name of the zone through which this zone downloads.
+        parent: Option<String>,
+    },
     /// A member has died or left.
     MemberDown(NodeId),
     /// A node has announced its shutdown, so it should not be reported as missing.
@@ -63,6 +74,16 @@ pub enum Output {
         /// The peer to read from.
         peer: NodeId,
     },
+    /// Response to [`crate::Input::RequestLease`]: this node holds a lease, as after [`Self::Granted`], and gets the
+    /// object by this route. Other nodes read it from this node.
+    Routed {
+        /// The key of the lease.
+        key: Key,
+        /// The source, and the reason for choosing it.
+        route: Route,
+    },
+    /// Download [`crate::PROBE_BYTES`] bytes from this peer, and report [`crate::Input::Probed`].
+    Probe(NodeId),
     /// Response to [`crate::Input::QueryFreshness`]: revalidate the key with upstream, then report
     /// [`crate::Input::Revalidated`].
     Revalidate(Key),

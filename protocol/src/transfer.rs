@@ -20,7 +20,7 @@ use core::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::Key;
-use crate::wire::{BODY_MAX, BoundedBytes, BoundedVec, WireError, encode_frame, frame_head, split_frame};
+use crate::wire::{Appended, BODY_MAX, BoundedBytes, BoundedVec, WireError, encode_frame, frame_head, split_frame};
 
 /// The size in bytes of a group, the smallest unit that can be verified independently. A group is 64 BLAKE3 chunks.
 pub const GROUP_BYTES: u64 = 64 * 1024;
@@ -43,7 +43,8 @@ pub const PIECE_MAX: usize = BODY_MAX;
 
 /// The frame kind of [`GetRequest`].
 const GET_FRAME: u8 = 1;
-const GET_MAX: usize = 1024;
+/// Versions without zones accept only 1024 bytes, which is enough for any request without a [`Delegation`].
+const GET_MAX: usize = HEAD_MAX;
 const HEAD_MAX: usize = 48 * 1024;
 const CONTROL_FRAME_MAX: usize = 128;
 
@@ -62,6 +63,22 @@ pub struct GetRequest {
     pub needs_group_list: bool,
     /// The requested byte ranges. An empty list requests the whole object.
     pub spans: BoundedVec<Span, SPANS_MAX>,
+    /// If set, the peer downloads the object unless it has it. Only nodes that support zones receive this.
+    pub delegation: Appended<Option<Delegation>>,
+}
+
+/// What a node needs to know to download an object on behalf of another zone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delegation {
+    /// The object's URL, class and expected digest, with the headers for the request to upstream. The status is 200.
+    pub description: Description,
+    /// The URL at which the requester would download the object.
+    pub source: BoundedBytes<NAME_MAX>,
+    /// The expected length in bytes.
+    pub size: Option<u64>,
+    /// Whether the peer must go straight to upstream. The requester sets this when its own uplink has failed. It may
+    /// hold the site's lease, so the peer must not wait for the site.
+    pub is_direct: bool,
 }
 
 /// The parts of an object that a request asks for.

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use imirror_protocol::message::{PurgeCause, PurgeTarget};
 use imirror_protocol::wire::BoundedVec;
-use imirror_protocol::{Input, Key, NodeId, Output, RequestOutcome, Version};
+use imirror_protocol::{Input, Key, LeaseDetails, NodeId, Output, RequestOutcome, Route, Version};
 
 use crate::world::{MILLI, Micros, SECOND, World};
+use crate::zones::Bottleneck;
 
 /// The stall timeout for a peer that has the whole object. `PARTIAL_STALL_TIMEOUT` applies to a peer that is still
 /// downloading it.
@@ -29,6 +30,10 @@ const STORE_BYTES: u64 = 100 << 30;
 #[derive(Default)]
 pub struct DataPlane {
     sizes: BTreeMap<Key, u64>,
+    /// The key of the URL for each key of a digest that has one.
+    aliases: BTreeMap<Key, Key>,
+    /// The bytes that have crossed each zone's link in either direction, by key and zone.
+    pub link_bytes: BTreeMap<(Key, usize), u64>,
     stored: BTreeMap<usize, BTreeSet<Key>>,
     downloads: BTreeMap<(usize, Key), Download>,
     readers: Vec<Reader>,
@@ -75,6 +80,8 @@ struct Download {
     keep: bool,
     copy: bool,
     ready_at: Micros,
+    /// When the current source was chosen, and the bytes that were present then.
+    source_since: (Micros, u64),
     progress_at: Micros,
     reported_at: Micros,
 }
@@ -86,6 +93,15 @@ enum Source {
     /// A dishonest node holds the lease and downloads nothing.
     Nothing,
     Peer(usize),
+}
+
+impl Source {
+    const fn peer(self) -> Option<usize> {
+        match self {
+            Self::Peer(peer) => Some(peer),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -149,10 +165,13 @@ impl DataPlane {
 
     /// Returns how many bytes of `key` can be read from `node` now.
     fn readable_bytes(&self, node: usize, key: Key) -> Option<u64> {
-        if self.holds(node, key) {
-            return self.sizes.get(&key).copied();
-        }
-        self.downloads.get(&(node, key)).map(|download| download.present)
+        let under = |key: Key| match self.holds(node, key) {
+            true => self.sizes.get(&key).copied(),
+            false => self.downloads.get(&(node, key)).map(|download| download.present),
+        };
+        let other_key =
+            |(digest, url): (&Key, &Key)| [(*digest, *url), (*url, *digest)].into_iter().find(|(one, _)| *one == key);
+        under(key).or_else(|| under(self.aliases.iter().find_map(other_key)?.1))
     }
 }
 
@@ -160,6 +179,12 @@ impl World {
     /// Makes an object of `size` bytes available upstream.
     pub fn publish(&mut self, key: Key, size: u64) {
         self.data.sizes.insert(key, size);
+    }
+
+    /// Makes an object available upstream that some nodes request by its digest and others by its URL.
+    pub fn publish_with_alias(&mut self, digest: Key, url: Key, size: u64) {
+        self.data.sizes.extend([(digest, size), (url, size)]);
+        self.data.aliases.insert(digest, url);
     }
 
     /// Puts an object into a node's cache without a download.
@@ -224,6 +249,7 @@ impl World {
             keep: plan.keep || copy,
             copy,
             ready_at: self.now,
+            source_since: (self.now, 0),
             progress_at: self.now,
             reported_at: self.now,
         };
@@ -247,15 +273,21 @@ impl World {
         }
         download.source = Source::AwaitingLease;
         download.keep = true;
-        self.handle_input(node, Input::RequestLease { key, broken });
+        let details =
+            LeaseDetails { alias: self.data.aliases.get(&key).copied(), size: Some(download.size), can_delegate: true };
+        if std::mem::take(&mut download.leased) {
+            self.handle_input(node, Input::Ended { key, stored: false });
+        }
+        self.handle_input(node, Input::RequestLease { key, broken, details });
     }
 
     fn follow(&mut self, node: usize, key: Key, peer: NodeId) {
         let (now, source) = (self.now, self.index(peer));
-        let reply = 2 * self.network.latency.1;
+        let reply = 2 * (self.network.latency.1 + self.link_delay(node, source));
         if let Some(download) = self.data.downloads.get_mut(&(node, key)) {
             download.source = Source::Peer(source);
             download.ready_at = now + reply;
+            download.source_since = (now, download.present);
             download.progress_at = now + reply;
             self.handle_input(node, Input::RequestStarted(peer));
         }
@@ -266,6 +298,7 @@ impl World {
         match output {
             Output::Granted { key, shared } => self.handle_lease_granted(node, key, shared),
             Output::Follow { key, peer } if self.awaits_lease(node, key) => self.follow(node, key, peer),
+            Output::Routed { key, route } => self.take_route(node, key, route),
             Output::Copy { key, from } => {
                 if self.data.holds(node, key) || self.data.downloads.contains_key(&(node, key)) {
                     let done = self.data.holds(node, key);
@@ -288,6 +321,19 @@ impl World {
         }
     }
 
+    fn take_route(&mut self, node: usize, key: Key, route: Route) {
+        let Some((peer, _)) = route.peer(key).filter(|_| self.awaits_lease(node, key)) else {
+            return self.handle_lease_granted(node, key, true);
+        };
+        self.data.downloads.entry((node, key)).and_modify(|download| download.leased = true);
+        let parent = self.index(peer);
+        if route == Route::Parent(peer) && self.responds(parent) && self.data.readable_bytes(parent, key).is_none() {
+            self.begin_download(parent, key, None);
+            self.data.downloads.entry((parent, key)).and_modify(|download| download.keep = true);
+        }
+        self.follow(node, key, peer);
+    }
+
     fn awaits_lease(&self, node: usize, key: Key) -> bool {
         self.data.downloads.get(&(node, key)).is_some_and(|download| download.source == Source::AwaitingLease)
     }
@@ -303,6 +349,7 @@ impl World {
         };
         download.leased = true;
         download.ready_at = ready_at;
+        download.source_since = (ready_at, download.present);
         download.progress_at = ready_at;
         download.source = if liar { Source::Nothing } else { Source::Upstream };
         if !liar {
@@ -393,13 +440,19 @@ impl World {
             }
         }
         reading.iter().for_each(|place| *users.entry(self.data.readers[*place].node).or_default() += 1);
-        let upstream = moving.iter().filter(|(_, _, source)| *source == Source::Upstream).count() as u64;
+        let mut sharers: BTreeMap<Bottleneck, u64> = BTreeMap::new();
+        for (node, _, source) in &moving {
+            self.bottlenecks(source.peer(), *node).into_iter().for_each(|it| *sharers.entry(it).or_default() += 1);
+        }
         let line = self.network.line * step / SECOND;
         for (node, key, source) in moving {
             let (share, there) = match source {
                 Source::Peer(peer) => (line / users[&peer].max(1), self.data.readable_bytes(peer, key).unwrap_or(0)),
-                _ => (self.network.uplink * step / SECOND / upstream.max(1), u64::MAX),
+                _ => (u64::MAX, u64::MAX),
             };
+            let bottlenecks = self.bottlenecks(source.peer(), node);
+            let share =
+                bottlenecks.iter().map(|it| self.rate_of(*it) * step / SECOND / sharers[it]).fold(share, u64::min);
             let Some(download) = self.data.downloads.get_mut(&(node, key)) else { continue };
             let bytes = share.max(1).min(download.size.min(there).saturating_sub(download.present));
             download.present += bytes;
@@ -407,6 +460,11 @@ impl World {
             match source {
                 Source::Peer(peer) => *self.data.served.entry(peer).or_default() += bytes,
                 _ => *self.data.upstream_bytes.entry(key).or_default() += bytes,
+            }
+            for bottleneck in bottlenecks {
+                if let Bottleneck::LinkInto(zone) | Bottleneck::LinkOutOf(zone) = bottleneck {
+                    *self.data.link_bytes.entry((key, zone)).or_default() += bytes;
+                }
             }
         }
         for place in reading {
@@ -440,7 +498,13 @@ impl World {
         if download.present >= download.size {
             return self.complete_download(node, key);
         }
-        let (source, silent) = (download.source, now.saturating_sub(download.progress_at));
+        // As in the daemon, timeouts grow with the response times of the peers.
+        let allowance = self.nodes[node].cluster.as_ref().map_or(Duration::ZERO, |cluster| match download.source {
+            Source::Peer(peer) => 2 * cluster.response_time(self.nodes[peer].id),
+            _ => 4 * cluster.longest_response_time(),
+        });
+        let (source, silent) =
+            (download.source, now.saturating_sub(download.progress_at + allowance.as_micros() as Micros));
         match source {
             Source::AwaitingLease
                 if silent > LEASE_RESPONSE_MAX && self.awake_for(node, LEASE_RESPONSE_MAX + STARTUP_GRACE) =>
@@ -481,6 +545,10 @@ impl World {
             let outcome = RequestOutcome::Served(Duration::from_millis(1));
             self.handle_input(node, Input::RequestFinished { peer: self.nodes[peer].id, outcome });
         }
+        let (since, present_before) = download.source_since;
+        let source = download.source.peer().map(|peer| self.nodes[peer].id);
+        let took = Duration::from_micros(self.now.saturating_sub(since));
+        self.handle_input(node, Input::Downloaded { source, bytes: download.size - present_before, took });
         if download.keep {
             self.put(node, key);
         } else {

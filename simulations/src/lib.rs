@@ -8,5 +8,6 @@ pub mod report;
 pub mod rng;
 pub mod scenarios;
 pub mod world;
+pub mod zones;
 
 pub use world::{NetworkModel, World};

@@ -1,6 +1,7 @@
 //! Runs scenarios and prints a table of results. With `--out`, also writes JSON and charts.
 //!
-//! `imirror-simulations [--nodes 10,100] [--seeds 3] [--scenario NAME,NAME|none] [--with results.json] [--out FOLDER]`
+//! `imirror-simulations [--nodes 10,100] [--seeds 3] [--scenario NAME,NAME|none] [--with results.json] [--out
+//! DIRECTORY]`
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -24,7 +25,7 @@ fn main() -> ExitCode {
         Err(problem) => {
             eprintln!("{problem}");
             eprintln!(
-                "usage: imirror-simulations [--nodes 10,100] [--seeds COUNT|FROM..TO] [--scenario NAME,NAME|none] [--with FILE,FILE] [--out FOLDER]"
+                "usage: imirror-simulations [--nodes 10,100] [--seeds COUNT|FROM..TO] [--scenario NAME,NAME|none] [--with FILE,FILE] [--out DIRECTORY]"
             );
             return ExitCode::from(2);
         }

@@ -14,7 +14,9 @@ use crate::world::{MILLI, Micros, SECOND, World, address};
 use crate::{NetworkModel, report::Series};
 
 mod copies;
+mod zones;
 pub use copies::{drain, loss_and_repair};
+pub use zones::zones;
 
 /// The result of one run of a scenario.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -53,6 +55,7 @@ pub const ALL_SCENARIOS: &[(&str, Scenario)] = &[
     ("slow disk", slow_disk),
     ("drain", drain),
     ("loss and repair", loss_and_repair),
+    ("zones", zones),
 ];
 
 const MB: u64 = 1 << 20;

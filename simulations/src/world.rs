@@ -15,6 +15,7 @@ use imirror_protocol::{
 
 use crate::data::DataPlane;
 use crate::rng::Rng;
+use crate::zones::{MAIN, ZoneLink};
 
 /// Microseconds since the start of the simulation.
 pub type Micros = u64;
@@ -67,6 +68,8 @@ pub struct Node {
     started: Micros,
     /// The node's network partition. It can reach only nodes in the same partition.
     pub partition: u8,
+    /// The node's zone. See [`crate::zones`].
+    pub zone: usize,
     frozen_until: Micros,
     wake: Option<Micros>,
     connections: BTreeMap<NodeId, Vec<u64>>,
@@ -113,6 +116,10 @@ enum Event {
 pub struct World {
     /// The network parameters.
     pub network: NetworkModel,
+    /// The link of each zone other than the main one.
+    pub(crate) links: BTreeMap<usize, ZoneLink>,
+    /// The number of times that a node has declared a running, reachable node dead.
+    pub false_deaths: u64,
     /// The current simulation time.
     pub now: Micros,
     /// All nodes, including those that are down.
@@ -148,6 +155,7 @@ impl World {
             lives: (1 << 40) + rng.below(1000),
             started: 0,
             partition: 0,
+            zone: MAIN,
             frozen_until: 0,
             wake: None,
             connections: BTreeMap::new(),
@@ -164,6 +172,8 @@ impl World {
         let indices = nodes.iter().enumerate().map(|(number, node)| (node.id, number)).collect();
         Self {
             network,
+            links: BTreeMap::new(),
+            false_deaths: 0,
             now: 0,
             nodes,
             data: DataPlane::default(),
@@ -377,6 +387,8 @@ impl World {
             Output::Misbehaved { peer, why } => self.nodes[number].reported_faults.push((peer, why)),
             Output::DuplicateIdentity => self.nodes[number].duplicates += 1,
             Output::Revalidate(key) => self.schedule_revalidation(number, key),
+            Output::Probe(peer) => self.probe(number, self.index(peer)),
+            Output::MemberDown(peer) => self.false_deaths += u64::from(self.reaches(number, self.index(peer))),
             other => self.handle_output(number, other),
         }
     }
@@ -385,7 +397,7 @@ impl World {
         let to = number_of(address);
         let latency = self.latency();
         match to.filter(|to| self.reaches(from, *to) && !self.rng.happens(self.network.loss)) {
-            Some(to) => self.schedule(self.now + latency, Event::Dialled { from, to }),
+            Some(to) => self.schedule(self.now + latency + self.link_delay(from, to), Event::Dialled { from, to }),
             None => self.dial_fails(from, address),
         }
     }
@@ -403,11 +415,12 @@ impl World {
         *self.sent_by_kind.entry(bytes.first().copied().unwrap_or_default()).or_default() += size;
         node.line_free = node.line_free.max(self.now) + size * SECOND / self.network.line;
         let ready = node.line_free;
-        let lost = self.rng.happens(self.network.loss);
-        let latency = self.latency();
+        let Some(ends) = self.connections.get(&number).map(|connection| connection.ends) else { return };
+        let end = usize::from(ends[0] == from);
+        let (at, link_delay) = (ends[end], self.link_delay(from, ends[end]));
+        let lost = self.rng.happens(self.network.loss + self.link_loss(from, at));
+        let latency = self.latency() + link_delay;
         let Some(connection) = self.connections.get_mut(&number) else { return };
-        let end = usize::from(connection.ends[0] == from);
-        let at = connection.ends[end];
         if lane == Lane::Datagram {
             if connection.cut.is_none() && !lost {
                 self.schedule(ready + latency, Event::Deliver { at, connection: number, bytes });
@@ -416,7 +429,7 @@ impl World {
             connection.held.push((end, bytes));
         } else {
             // A lost stream packet is retransmitted after a delay.
-            let arrival = ready + latency + if lost { 50 * MILLI } else { 0 };
+            let arrival = ready + latency + if lost { 50 * MILLI + 2 * link_delay } else { 0 };
             connection.last[end] = connection.last[end].max(arrival);
             let arrival = connection.last[end];
             self.schedule(arrival, Event::Deliver { at, connection: number, bytes });
@@ -531,7 +544,8 @@ impl World {
         }
         let id = self.next_connection;
         self.next_connection += 1;
-        let (there, back) = (self.now + self.latency(), self.latency());
+        let (there, back) =
+            (self.now + self.latency() + self.link_delay(from, to), self.latency() + self.link_delay(from, to));
         let last = [there, there + back];
         let connection = Connection { ends: [from, to], open: [true; 2], last, cut: None, held: Vec::new() };
         self.connections.insert(id, connection);
@@ -551,6 +565,9 @@ impl World {
             at,
             Input::Connected { peer: peer_id, connection: id, address: Some(address(peer)), dialled },
         );
+        if !self.links.is_empty() {
+            self.handle_input(at, Input::Paths(vec![(peer_id, self.path(at, peer))]));
+        }
         if !self.reaches(at, peer) {
             self.check_connections();
         }

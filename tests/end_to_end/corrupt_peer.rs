@@ -44,7 +44,7 @@ impl CorruptPeer {
         runtime.block_on(async {
             let identity = Identity::load(dir.path(), &Token::parse(token).unwrap()).unwrap();
             let clock = Clock::system();
-            let profile = NodeProfile { name: "liar".into(), listen, copies_max: 1 };
+            let profile = NodeProfile { name: "liar".into(), zone: None, listen, copies_max: 1 };
             let site = Site::open(&identity, profile, &clock);
             let cache = dir.path().join("cache");
             let size = CacheSize::Bytes(1 << 30);

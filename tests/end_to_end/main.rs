@@ -62,3 +62,4 @@ mod unreachable_nodes;
 mod unstored;
 mod uplink;
 mod web_ui;
+mod zones;

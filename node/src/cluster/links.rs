@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use imirror_protocol::message::{Lane, Message};
-use imirror_protocol::{ConnectionId, NodeId, PeerFault};
+use imirror_protocol::{ConnectionId, NodeId, Path, PeerFault};
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendDatagramError, SendStream, VarInt};
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::discovery::is_on_link;
 use super::identity::{SERVER_NAME, node_id_from_certificate};
 
 /// The first byte of a control stream.
@@ -31,6 +32,9 @@ const REQUEST_STREAM: u8 = 2;
 
 /// The first byte of a stream that requests a report about the peer.
 const REPORT_STREAM: u8 = 3;
+
+/// The first byte of a stream that requests the data of a probe.
+const PROBE: u8 = 4;
 
 /// Timeout for the handshake, from the first packet to the arrival of the peer's control stream.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -58,6 +62,15 @@ pub(super) struct Link {
     connection: Connection,
     frames: mpsc::Sender<Vec<u8>>,
     in_use: LinkUseGuard,
+    /// Whether the peer was in a subnet of this machine when the connection was established.
+    is_on_link: bool,
+}
+
+/// The bytes that a connection has carried, including the headers of QUIC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Traffic {
+    pub sent: u64,
+    pub received: u64,
 }
 
 /// A reference count held by every user of a connection.
@@ -76,6 +89,8 @@ pub(super) enum StreamKind {
     Object,
     /// A request for a report about this node, to be shown to a user.
     Report,
+    /// A request for a fixed amount of data, to measure the link.
+    Probe,
 }
 
 /// An event on a connection with a peer.
@@ -154,7 +169,8 @@ impl NewConnection {
             // The connection is useless once any of these futures has ended.
             connection.close(VarInt::from_u32(0), b"");
         };
-        (Link { id, connection: self.connection, frames, in_use }, work)
+        let is_on_link = is_on_link(self.connection.remote_address().ip().to_canonical());
+        (Link { id, connection: self.connection, frames, in_use, is_on_link }, work)
     }
 }
 
@@ -192,6 +208,15 @@ impl Link {
         self.connection.rtt()
     }
 
+    pub(super) fn path(&self) -> Path {
+        Path { round_trip: self.round_trip(), least_round_trip: self.connection.min_rtt(), is_on_link: self.is_on_link }
+    }
+
+    pub(super) fn traffic(&self) -> Traffic {
+        let stats = self.connection.stats();
+        Traffic { sent: stats.udp_tx.bytes, received: stats.udp_rx.bytes }
+    }
+
     /// Returns the local IP address of the connection, if known.
     pub(super) fn local_ip(&self) -> Option<IpAddr> {
         self.connection.local_ip().map(|ip| ip.to_canonical())
@@ -207,6 +232,7 @@ impl Link {
         let kind = match request {
             StreamKind::Object => REQUEST_STREAM,
             StreamKind::Report => REPORT_STREAM,
+            StreamKind::Probe => PROBE,
         };
         send.write_all(&[kind]).await?;
         Ok(PeerStream { send, receive, _in_use: self.in_use.clone() })
@@ -292,6 +318,7 @@ impl PeerStream {
         match timeout(FIRST_BYTE_TIMEOUT, self.receive.read_u8()).await {
             Ok(Ok(REQUEST_STREAM)) => Some(StreamKind::Object),
             Ok(Ok(REPORT_STREAM)) => Some(StreamKind::Report),
+            Ok(Ok(PROBE)) => Some(StreamKind::Probe),
             _ => None,
         }
     }

@@ -2,6 +2,7 @@
 //! `driver.rs` runs it under a single, briefly held lock.
 
 mod backoff;
+mod capacity;
 mod connections;
 mod demand;
 mod driver;
@@ -10,6 +11,7 @@ mod leases;
 mod purge;
 mod reports;
 mod warnings;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -35,7 +37,7 @@ use crate::telemetry::metrics::SiteCounts;
 
 use connections::HANDSHAKES_MAX;
 use driver::BackgroundJob;
-use leases::RevalidationResult;
+use leases::{LeaseResponse, RevalidationResult};
 use warnings::PeerWarning;
 
 pub use demand::{Popular, RequestTally};
@@ -47,6 +49,8 @@ pub use purge::{PurgeOrder, PurgeResult};
 #[derive(Debug, Clone)]
 pub struct NodeProfile {
     pub name: String,
+    /// See [`Config::zone`].
+    pub zone: Option<String>,
     /// The listen address. Clients use TCP, and peers use UDP on the same port.
     pub listen: SocketAddr,
     /// See [`Config::copies_max`].
@@ -98,7 +102,7 @@ struct SiteInner {
 struct SiteState {
     cluster: Cluster,
     links: BTreeMap<NodeId, Vec<Link>>,
-    lease_requests: BTreeMap<Key, Vec<oneshot::Sender<Option<NodeId>>>>,
+    lease_requests: BTreeMap<Key, Vec<oneshot::Sender<LeaseResponse>>>,
     freshness_queries: BTreeMap<Key, Vec<oneshot::Sender<Option<RevalidationResult>>>>,
     offers: BTreeMap<Key, oneshot::Sender<Option<NodeId>>>,
     orders: BTreeMap<u64, oneshot::Sender<PurgeResult>>,
@@ -116,6 +120,8 @@ impl Site {
             .ok();
         let config = Config {
             name: profile.name.clone(),
+            zone: profile.zone,
+            software_version: env!("CARGO_PKG_VERSION").into(),
             client_port: profile.listen.port(),
             addresses: own_addresses(profile.listen),
             copies_max: profile.copies_max,
@@ -183,6 +189,7 @@ impl Site {
         tasks::spawn("site", self.clone().run_driver(jobs, host.clone()));
         if let Some(endpoint) = self.0.endpoint.clone() {
             let (discovery, candidates) = Discovery::start(self.0.announcement.clone(), wanted);
+            tasks::spawn("measure capacity", self.clone().measure_capacity(host.clone()));
             tasks::spawn("look around", self.clone().poll_environment(host, discovery.addresses(), candidates));
             *self.0.lock_discovery() = Some(discovery);
             tasks::spawn("peers", self.clone().accept(endpoint));
@@ -288,9 +295,9 @@ impl Site {
         self.0.handle_input(Input::RequestFinished { peer, outcome });
     }
 
-    /// Returns whether this node is the coordinator for `key`.
-    pub fn is_coordinator_for(&self, key: &KeyHash) -> bool {
-        self.0.lock_state().cluster.coordinator_for(protocol_key(key)) == self.0.own
+    /// See [`Cluster::should_prefetch`].
+    pub fn should_prefetch(&self, key: &KeyHash) -> bool {
+        self.0.lock_state().cluster.should_prefetch(protocol_key(key))
     }
 
     /// Reports that `key` was added to or removed from the cache.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use imirror_protocol::transfer::{FinishedObject, PartialObjectInfo, RequestedPart, Span};
+use imirror_protocol::transfer::{Delegation, FinishedObject, PartialObjectInfo, RequestedPart, Span};
 use imirror_protocol::{Key, NodeId, RequestOutcome};
 use tokio::time::{Instant, timeout};
 
@@ -18,7 +18,6 @@ use super::transfer::{
 };
 use crate::content::KeyHash;
 use crate::fault::Fault;
-use crate::os::rate::RateLimiter;
 use crate::store::{GroupList, ObjectId};
 
 /// The longest wait for a peer that keeps signalling that it is itself waiting for data.
@@ -50,8 +49,6 @@ pub struct PeerSource {
     /// The offset of the next byte.
     at: u64,
     end: u64,
-    /// The bandwidth limit for background transfers.
-    limiter: Option<Arc<RateLimiter>>,
 }
 
 #[derive(Debug)]
@@ -66,13 +63,15 @@ struct PeerCall {
     site: Site,
     peer: NodeId,
     requested_at: Instant,
+    /// The number of content bytes received.
+    received: u64,
     outcome: Option<RequestOutcome>,
 }
 
 impl PeerCall {
     fn begin(site: &Site, peer: NodeId) -> Self {
         site.request_started(peer);
-        Self { site: site.clone(), peer, requested_at: Instant::now(), outcome: None }
+        Self { site: site.clone(), peer, requested_at: Instant::now(), received: 0, outcome: None }
     }
 
     fn record_served(&mut self) {
@@ -98,6 +97,7 @@ impl Drop for PeerCall {
         // A transfer that the client abandoned counts as served, because the peer has done nothing wrong.
         let outcome = self.outcome.unwrap_or_else(|| RequestOutcome::Served(self.requested_at.elapsed()));
         self.site.request_finished(self.peer, outcome);
+        self.site.record_download(Some(self.peer), self.received, self.requested_at.elapsed());
     }
 }
 
@@ -113,7 +113,38 @@ impl Site {
         first_byte: Duration,
     ) -> Option<(PeerSource, PeerOffer)> {
         let spans = if range == (0..u64::MAX) { Vec::new() } else { vec![Span { start: range.start, end: range.end }] };
-        let request = ObjectRequest { key: Key(key.0), known_content: known, want: RequestedPart::Content, spans };
+        let request = ObjectRequest {
+            key: Key(key.0),
+            known_content: known,
+            want: RequestedPart::Content,
+            spans,
+            delegation: None,
+        };
+        self.open_source(peer, request, range, first_byte).await
+    }
+
+    /// Like [`Self::get`] for the whole object, but `peer` downloads the object if it does not have it.
+    pub async fn delegate(
+        &self,
+        peer: NodeId,
+        key: &KeyHash,
+        delegation: Delegation,
+        first_byte: Duration,
+    ) -> Option<(PeerSource, PeerOffer)> {
+        let (known, spans, delegation) = (KnownContent::Nothing, Vec::new(), Some(delegation));
+        let request =
+            ObjectRequest { key: Key(key.0), known_content: known, want: RequestedPart::Content, spans, delegation };
+        self.open_source(peer, request, 0..u64::MAX, first_byte).await
+    }
+
+    async fn open_source(
+        &self,
+        peer: NodeId,
+        request: ObjectRequest,
+        range: Range<u64>,
+        first_byte: Duration,
+    ) -> Option<(PeerSource, PeerOffer)> {
+        let key = &KeyHash(request.key.0);
         let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
         let (sending, offer) = match reply {
             PeerResponse::Finished(incoming) => {
@@ -132,7 +163,7 @@ impl Site {
         let offer = call.check_offer(offer)?;
         let end = range.end.min(offer.total.unwrap_or(u64::MAX));
         let name = self.name_of(peer);
-        Some((PeerSource { call, name, transfer: sending, at: range.start, end, limiter: None }, offer))
+        Some((PeerSource { call, name, transfer: sending, at: range.start, end }, offer))
     }
 
     /// Requests only the metadata of the object for `key` from `peer`. Returns `None` in the same cases as
@@ -143,6 +174,7 @@ impl Site {
             known_content: KnownContent::Nothing,
             want: RequestedPart::Head,
             spans: Vec::new(),
+            delegation: None,
         };
         let (mut call, reply) = self.send_request(peer, request, first_byte).await?;
         let offer = match reply {
@@ -164,7 +196,11 @@ impl Site {
         first_byte: Duration,
     ) -> Option<(PeerCall, PeerResponse<PeerStream>)> {
         let mut call = PeerCall::begin(self, peer);
-        let time_limit = TransferTimeouts { first_byte, stall: STALL_TIMEOUT };
+        let response_time = self.response_time(peer);
+        let time_limit = TransferTimeouts {
+            first_byte: first_byte.max(2 * response_time),
+            stall: STALL_TIMEOUT.max(2 * response_time),
+        };
         let asked = async {
             let broken = |_| TransferError { peer, kind: TransferErrorKind::Broken };
             let stream = self.open_request_stream(peer).await.map_err(broken)?;
@@ -199,11 +235,6 @@ impl PeerSource {
     /// Returns whether `bytes` starts at the current offset and lies within the requested range.
     pub fn will_send(&self, bytes: &Range<u64>) -> bool {
         self.at == bytes.start && bytes.end <= self.end
-    }
-
-    /// Applies a bandwidth limit, which is shared by all transfers that use the same `limiter`.
-    pub fn set_rate_limiter(&mut self, limiter: Arc<RateLimiter>) {
-        self.limiter = Some(limiter);
     }
 
     /// Returns the group hashes of a complete object. They can be reused to request other ranges from any peer.
@@ -245,9 +276,7 @@ impl PeerSource {
                     bytes.truncate(wanted);
                     self.at += bytes.len() as u64;
                     if !bytes.is_empty() {
-                        if let Some(limiter) = &self.limiter {
-                            tokio::time::sleep(limiter.reserve(bytes.len() as u64, Instant::now())).await;
-                        }
+                        self.call.received += bytes.len() as u64;
                         return Ok(Some(bytes));
                     }
                 }

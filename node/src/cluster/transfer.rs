@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use imirror_protocol::transfer::{
-    FinishedObject, GROUP_BYTES, GetRequest, PartialObjectInfo, RequestedPart, ResponseFrame, SPANS_MAX, Span,
-    groups_of, is_piece,
+    Delegation, FinishedObject, GROUP_BYTES, GetRequest, PartialObjectInfo, RequestedPart, ResponseFrame, SPANS_MAX,
+    Span, groups_of, is_piece,
 };
-use imirror_protocol::wire::{self, BoundedVec};
+use imirror_protocol::wire::{self, Appended, BoundedVec};
 use imirror_protocol::{Key, NodeId, RequestOutcome};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -37,6 +37,8 @@ pub struct ObjectRequest {
     /// The requested ranges, at most `SPANS_MAX`. An empty list requests the whole object. If the peer is still
     /// downloading the object, only the first range is served.
     pub spans: Vec<Span>,
+    /// Set if the peer should download the object unless it has it.
+    pub delegation: Option<Delegation>,
 }
 
 /// The requester's prior knowledge of the content.
@@ -139,6 +141,7 @@ where
         want: request.want,
         needs_group_list: list.is_none(),
         spans: BoundedVec::truncated(request.spans.iter().copied()),
+        delegation: Appended(request.delegation.clone()),
     };
     debug_assert!(request.spans.len() <= SPANS_MAX, "too many ranges for one request");
     let mut source = FrameReader { peer, stream, buffer: BytesMut::new(), timeout: timeout.first_byte };

@@ -74,6 +74,10 @@ section! {
         token: Option<Token> = unset like "im1...", |_| Ok(None);
         /// A file that contains the token. Only the user imirror should be able to read it.
         token_file: Option<PathBuf> = unset like "/etc/imirror/token", |_| Ok(None);
+        /// The name of this node's zone, such as a building (default: found by measuring). Nodes with the same name are
+        /// treated as near each other, and nodes with different names as far apart.
+        zone: Option<String> = unset like "annex",
+            |key| key.optional(units::parse_node_name, "at most 63 letters, digits, `-`, `_` or `.`");
         /// Discover other nodes with multicast DNS.
         mdns: bool = true, FieldReader::flag;
         /// Addresses of nodes that multicast DNS cannot discover, for example ["10.0.0.12:3142"].

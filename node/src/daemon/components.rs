@@ -79,7 +79,12 @@ impl Components {
         warn_if_service_cache(&config.cache_dir);
         let (identity, site_keys) = load_identity(&mut config)?;
         let copies_max = if config.replication.enabled { config.replication.max_copies } else { 1 };
-        let profile = NodeProfile { name: config.name.clone(), listen, copies_max: copies_max.into() };
+        let profile = NodeProfile {
+            name: config.name.clone(),
+            zone: config.site.zone.clone(),
+            listen,
+            copies_max: copies_max.into(),
+        };
         let site = Site::open(&identity, profile, &clock);
         let options = store::StoreOptions {
             dir: config.cache_dir.clone(),

@@ -332,7 +332,7 @@ impl Components {
 
     /// Returns the names of the peers that the file would be requested from, best source first.
     fn nodes_holding(&self, url: &Url) -> Vec<String> {
-        let plans = self.keys_of(url).map(|key| self.site.plan_fetch(&key).sources);
+        let plans = self.keys_of(url).map(|key| self.site.plan_fetch(&key).into_all_sources().collect::<Vec<_>>());
         let sources = plans.max_by_key(Vec::len).unwrap_or_default();
         sources.into_iter().map(|source| self.site.name_of(source.peer)).collect()
     }

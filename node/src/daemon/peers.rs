@@ -76,6 +76,10 @@ impl SiteHost for NodeHost {
         Load { load: scale_to_byte(self.cpu_load.current()), free_space: scale_to_byte(free), bytes: usage.bytes }
     }
 
+    fn bytes_sent_to_clients(&self) -> u64 {
+        self.proxy.services().telemetry.traffic().bytes_to_clients
+    }
+
     fn share_uplink(&self, nodes: usize) -> bool {
         self.proxy.services().upstreams.share_rate_limit(nodes)
     }
@@ -114,7 +118,7 @@ impl StoreObserver for StoreWatcher {
     }
 
     fn copies(&self, key: &KeyHash) -> Copies {
-        match self.site.copies_elsewhere(key) {
+        match self.site.copies_nearby(key) {
             0 => Copies::Sole,
             _ if self.site.is_spare(key) => Copies::Spare,
             _ => Copies::Duplicate,

@@ -89,7 +89,7 @@ pub struct NewDownload {
     pub source: DownloadSource,
     /// A partial download to resume.
     pub resumed: Option<Arc<PartialObject>>,
-    /// The download lease, if one was needed.
+    /// The download lease, if one was needed. It can also cover a download from a peer in another zone.
     pub lease: Option<DownloadLease>,
     /// The expected object ID, if a peer has reported one.
     pub object: Option<ObjectId>,

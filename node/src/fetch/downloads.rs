@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use super::pending::PendingFetch;
 use super::{Download, DownloadReader, Fetcher};
 use crate::content::KeyHash;
+use crate::family::Class;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::store::{Blob, Entry, ObjectId};
@@ -58,6 +59,16 @@ impl Downloads {
         }
         download.wait_for_completion().await;
         None
+    }
+
+    /// Returns the key of the digest under which this node is fetching the package whose URL has the key `alias`.
+    fn key_of_alias(&self, alias: &KeyHash) -> Option<KeyHash> {
+        // A download enters its table before its fetch leaves the table of pending fetches.
+        let pending = self.0.pending.lock().values().find(|it| it.fetch.alias() == Some(*alias)).map(|it| it.fetch.key);
+        let is_match = |it: &&Arc<Download>| {
+            it.plan().class == Class::Package && it.key() != *alias && it.plan().url.key_hash() == *alias
+        };
+        pending.or_else(|| self.in_progress().values().find(is_match).map(|download| download.key()))
     }
 
     /// Returns whether a download of `key` is running, even one that cannot be joined.
@@ -148,6 +159,25 @@ impl Fetcher {
     /// # Errors
     /// Fails if the cached object cannot be read.
     pub async fn local_content(&self, key: &KeyHash, known_object: Option<ObjectId>) -> Result<LocalContent, Fault> {
+        let content = self.content_under(key, known_object).await?;
+        if !matches!(content, LocalContent::Nothing) {
+            return Ok(content);
+        }
+        // A peer that does not know the digest requests the URL of a package that this node fetches by its digest.
+        let Some(by_digest) = self.services().downloads.key_of_alias(key) else { return Ok(content) };
+        let content = self.content_under(&by_digest, known_object).await?;
+        let (url, digest) = match &content {
+            LocalContent::Nothing => return Ok(content),
+            LocalContent::Stored(entry, _) => (&entry.url, &entry.digest),
+            LocalContent::Partial(reader) => (&reader.download.plan().url, &reader.download.plan().digest),
+        };
+        // The peer needs what upstream has now, not a build that only earlier metadata lists.
+        let current = self.services().options.generations.current_checksum(url);
+        let is_current = current.is_none_or(|checksum| Some(&checksum.digest) == digest.as_ref());
+        Ok(if is_current && url.key_hash() == *key { content } else { LocalContent::Nothing })
+    }
+
+    async fn content_under(&self, key: &KeyHash, known_object: Option<ObjectId>) -> Result<LocalContent, Fault> {
         let announcement = self.services().downloads.0.announcements.lock().get(key).cloned();
         if let Some(mut end) = announcement {
             // The sender never sends, so this returns when it is dropped.

@@ -23,6 +23,7 @@ mod reader;
 mod relay;
 mod request;
 mod response;
+mod selector;
 mod shared;
 mod stored;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub(crate) mod tests;
 mod throttle;
 mod transfer;
 mod write_buffer;
+mod zones;
 
 use std::path::Path;
 use std::sync::Arc;

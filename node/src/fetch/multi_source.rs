@@ -3,13 +3,15 @@
 //! bytes. All bytes have already been verified against the object ID.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt};
+use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt};
 use imirror_protocol::sources::{Action, RangeScheduler, RequestId};
+use imirror_protocol::transfer::GROUP_BYTES;
 use imirror_protocol::{self as protocol, NodeId};
 use tokio::time::Instant;
 
@@ -19,10 +21,14 @@ use super::peers::FIRST_BYTE_TIMEOUT;
 use crate::cluster::source::PeerSource;
 use crate::cluster::transfer::{self, TransferError};
 use crate::fault::Fault;
+use crate::os::rate::RateLimiter;
 use crate::telemetry::Hierarchy;
 
 /// How often to look for more peers with the object while there are too few usable ones.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The most that a rate-limited copy requests at once, in bytes.
+const SLICE_MAX: u64 = 4 * 1024 * 1024;
 
 /// A download from several peers.
 pub(super) struct MultiSource<'a> {
@@ -138,13 +144,18 @@ impl<'a> MultiSource<'a> {
                 tracing::debug!(url = %self.download.plan().url, %peer, ?bytes, "requesting a range from a peer");
                 let (site, key, known) = (site.clone(), self.download.key_at(peer), self.download.use_peer(peer));
                 let expected = self.download.expected_object();
-                let asked = async move {
-                    let got = site.get(peer, &key, known, bytes, FIRST_BYTE_TIMEOUT).await;
-                    // Accept only a complete object, because a partial one cannot be verified as it arrives.
-                    let whole = got.filter(|(_, told)| told.object.is_some() && told.object == expected);
-                    whole.map(|(source, _)| source).ok_or_else(|| peer_unavailable(peer))
+                let open = move |slice| {
+                    let (site, known) = (site.clone(), known.clone());
+                    let opened = async move {
+                        let got = site.get(peer, &key, known, slice, FIRST_BYTE_TIMEOUT).await;
+                        // Accept only a complete object, because a partial one cannot be verified as it arrives.
+                        let whole = got.filter(|(_, told)| told.object.is_some() && told.object == expected);
+                        whole.map(|(source, _)| source).ok_or_else(|| peer_unavailable(peer))
+                    };
+                    opened.map_ok(chunk_stream)
                 };
-                asked.map_ok(chunk_stream).try_flatten_stream().boxed()
+                let limiter = self.download.options.is_copy.then(|| self.download.fetcher.0.copies.clone());
+                paced_slices(bytes, limiter).then(open).try_flatten().boxed()
             }
         };
         self.requests.push(PeerRequest { id, peer, at, chunks });
@@ -158,6 +169,7 @@ impl<'a> MultiSource<'a> {
                 let bytes = request.at..request.at + chunk.len() as u64;
                 self.download.fetcher.services().telemetry.received_from_peers(chunk.len() as u64);
                 let written = self.download.partial.write_at(bytes.start, &chunk)?;
+                self.download.report_progress();
                 self.download.updates.notify_waiters();
                 hasher.hash_written(bytes.start, if written { std::slice::from_ref(&chunk) } else { &[] })?;
                 request.at = bytes.end;
@@ -192,6 +204,23 @@ async fn next_event(requests: &mut [PeerRequest]) -> PeerEvent {
         Poll::Pending
     })
     .await
+}
+
+/// Splits `bytes` into slices, and yields each when `limiter` permits it. The limit must apply to the requests, because
+/// a peer sends a whole stream window at full speed however slowly this node reads.
+fn paced_slices(bytes: Range<u64>, limiter: Option<Arc<RateLimiter>>) -> impl Stream<Item = Range<u64>> {
+    let burst = limiter.as_ref().and_then(|limiter| limiter.burst_bytes());
+    let length = burst.map_or(u64::MAX, |burst| (burst / GROUP_BYTES * GROUP_BYTES).clamp(GROUP_BYTES, SLICE_MAX));
+    stream::unfold((bytes, limiter), move |(left, limiter)| async move {
+        if left.is_empty() {
+            return None;
+        }
+        let end = left.end.min(left.start.saturating_add(length));
+        if let Some(limiter) = &limiter {
+            tokio::time::sleep(limiter.reserve(end - left.start, Instant::now())).await;
+        }
+        Some((left.start..end, (end..left.end, limiter)))
+    })
 }
 
 fn chunk_stream(source: PeerSource) -> impl Stream<Item = Result<Bytes, Fault>> {

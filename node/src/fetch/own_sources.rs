@@ -19,8 +19,8 @@ use crate::os::tasks;
 /// request, so that a server that delivers only a few bytes for each request does not count as making progress.
 pub(super) const UNRELATED_SOURCE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long a peer may stay silent while it is probably waiting for the same repository. The peer may merely be queueing
-/// for a slow uplink, so this is generous, but it leaves half of a client's 30 seconds for a second request.
+/// How long a peer may stay silent while it is probably waiting for the same repository. The peer may merely be
+/// queueing for a slow uplink, so this is generous, but it leaves half of a client's 30 seconds for a second request.
 const SAME_SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns how long to wait for a silent peer that is fetching the content of `url`. A URL that contains its digest,
@@ -60,7 +60,7 @@ impl Fetcher {
     }
 
     /// Fetches from upstream without a download lease. Requests for the same URL still share this fetch.
-    async fn fetch_from_own_sources(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
+    pub(super) async fn fetch_from_own_sources(&self, fetch: &FetchRequest) -> (FetchOutcome, bool) {
         let slot = KeyHash::of(&[b"own sources ", &fetch.key.0[..], fetch.url.as_str().as_bytes()].concat());
         let (waiter, leader) = self.join_or_lead_as(slot, fetch);
         let (fetcher, mut own, has_joined) = (self.clone(), fetch.clone(), leader.is_none());

@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use http::header::{ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName};
-use imirror_protocol::{self as protocol, NodeId};
+use imirror_protocol::{self as protocol, LeaseDetails, NodeId};
 use tokio::sync::watch;
 
 use super::mirrors::ordered_sources;
 use super::offers::Revalidation;
 use super::request::take_once;
+use super::selector::{PeerCandidate, SourceSelector, all_candidates, far_candidates, near_candidates};
 use super::{Download, DownloadSource, FetchOutcome, FetchRequest, Fetcher, MetadataSource, NewDownload, NewTopLevel};
-use crate::cluster::site::{DownloadLease, FreshnessOutcome, LeaseOutcome, RevalidationLease, Site};
+use crate::cluster::site::{DownloadLease, FreshnessOutcome, RevalidationLease};
 use crate::cluster::source::{PeerOffer, PeerSource};
 use crate::cluster::transfer::KnownContent;
 use crate::config::FreshnessWindow;
@@ -28,9 +29,6 @@ use crate::rules::packages::RequestDirectives;
 use crate::rules::version::VersionOrder;
 use crate::rules::{CacheDecision, Version};
 use crate::store::{GroupList, ObjectId};
-
-/// Maximum number of times that a fetch asks the coordinator for a peer to follow.
-const FOLLOWED_PEERS_MAX: usize = 4;
 
 /// Maximum number of peers that one download tries.
 const PEERS_MAX: usize = 8;
@@ -69,66 +67,6 @@ impl FetchLease {
     }
 }
 
-/// A peer that probably has the content or is downloading it.
-struct PeerCandidate {
-    peer: NodeId,
-    /// The key under which the peer has the content.
-    name: KeyHash,
-    /// Timeout for the peer's first message.
-    timeout: Duration,
-    /// Whether this node should cache its own copy.
-    keep: bool,
-}
-
-impl PeerCandidate {
-    /// Creates a candidate for a peer that the coordinator has named.
-    fn named(peer: NodeId, name: KeyHash) -> Self {
-        Self { peer, name, timeout: FIRST_BYTE_TIMEOUT, keep: true }
-    }
-}
-
-/// Selects sources in order: peers that probably have the content, then peers that the coordinator names, then
-/// upstream.
-struct SourceSelector {
-    key: KeyHash,
-    candidates: VecDeque<PeerCandidate>,
-    follows: usize,
-}
-
-impl SourceSelector {
-    /// Returns the next peer to try. `Err` means that upstream is next, and carries the download lease if one was
-    /// granted. `broken` is the peer that failed last.
-    async fn next_source(
-        &mut self,
-        site: &Site,
-        broken: Option<NodeId>,
-    ) -> Result<PeerCandidate, Option<DownloadLease>> {
-        if let Some(candidate) = self.candidates.pop_front() {
-            return Ok(candidate);
-        }
-        if self.follows == 0 {
-            return Err(None);
-        }
-        self.follows -= 1;
-        match site.request_lease(&self.key, broken).await {
-            LeaseOutcome::Granted(lease) => Err(Some(lease)),
-            LeaseOutcome::Follow(peer) => Ok(PeerCandidate::named(peer, self.key)),
-        }
-    }
-}
-
-/// Returns the peers that probably have or are downloading the content under any of these keys, best first.
-fn peer_candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
-    let of_name = |name| {
-        let plan = site.plan_fetch(&name);
-        plan.sources.into_iter().map(move |source| {
-            let timeout = source.hedge_after.max(FIRST_BYTE_TIMEOUT);
-            PeerCandidate { peer: source.peer, name, timeout, keep: plan.keep }
-        })
-    };
-    names.into_iter().flat_map(of_name).collect()
-}
-
 impl Fetcher {
     /// Fetches from the site, or returns the lease to fetch from upstream. A peer's copy of mutable metadata is stored
     /// first and becomes `fetch.cached`, so that it can be served stale and replaced generation by generation.
@@ -162,15 +100,18 @@ impl Fetcher {
         // If only one node has the object, let the coordinator choose the source, because other nodes may be requesting
         // it at the same time.
         let is_sole = self.services().site.plan_fetch(&fetch.key).is_sole();
-        let known = if is_sole { VecDeque::new() } else { peer_candidates(&self.services().site, fetch.keys()) };
-        let mut turns = SourceSelector { key: fetch.key, candidates: known, follows: FOLLOWED_PEERS_MAX };
+        let known = if is_sole { VecDeque::new() } else { near_candidates(&self.services().site, fetch.keys()) };
+        let mut turns = SourceSelector::new(fetch.key, known, fetch.lease_details());
         let (mut broken, mut announcement) = (None, None);
         loop {
             if turns.candidates.is_empty() {
                 announcement.get_or_insert_with(|| self.services().downloads.announce_pending(fetch.key));
             }
             match turns.next_source(&self.services().site, broken).await {
-                Ok(candidate) => {
+                Ok(mut candidate) => {
+                    if matches!(turns.route, Some(protocol::Route::Parent(_))) {
+                        candidate.delegation = fetch.to_delegation(false);
+                    }
                     if let Some((source, mut offer)) = self.open_at_peer(fetch, &candidate).await {
                         if self.needs_revalidation(fetch, &offer) {
                             let copy =
@@ -181,14 +122,18 @@ impl Fetcher {
                                 Revalidation::Outdated(fetched) => return fetched.ok_or_else(FetchLease::default),
                             }
                         }
-                        if let Some(download) = self.accept_offer(fetch, &candidate, source, offer).await {
+                        if let Some(download) = self.accept_offer(fetch, &mut candidate, source, offer).await {
+                            self.log_choice(fetch, turns.route, Some(candidate.peer));
                             return Ok(FetchOutcome::Downloading(download));
                         }
                     }
-                    broken = Some(candidate.peer).filter(|_| candidate.name == fetch.key).or(broken);
+                    broken = Some(candidate.peer)
+                        .filter(|_| candidate.name == fetch.key || turns.route.is_some())
+                        .or(broken);
                 }
                 Err(None) => return Err(FetchLease::default()),
                 Err(lease) => {
+                    self.log_choice(fetch, turns.route, None);
                     return Err(FetchLease {
                         download_lease: lease,
                         revalidation_lease: None,
@@ -243,11 +188,8 @@ impl Fetcher {
         if self.services().options.keyring_for(&fetch.url).is_some() {
             return None;
         }
-        for candidate in peer_candidates(&self.services().site, fetch.keys()) {
-            let got = match self.open_at_peer(fetch, &candidate).await {
-                Some((source, offer)) => self.accept_offer(fetch, &candidate, source, offer).await,
-                None => None,
-            };
+        for candidate in all_candidates(&self.services().site, fetch.keys()) {
+            let got = self.download_from_candidate(fetch, candidate).await;
             // Another request may have started the download in the meantime.
             if let Some(download) = got.or_else(|| self.services().downloads.join(&fetch.key)) {
                 return Some(download);
@@ -258,7 +200,7 @@ impl Fetcher {
 
     /// Returns the first peer that offers the content, and its offer, without transferring the body.
     pub(crate) async fn head_from_peers(&self, fetch: &FetchRequest) -> Option<(NodeId, PeerOffer)> {
-        for candidate in peer_candidates(&self.services().site, fetch.keys()) {
+        for candidate in all_candidates(&self.services().site, fetch.keys()) {
             let offer = self.services().site.request_head(candidate.peer, &candidate.name, candidate.timeout).await;
             if let Some(offer) = offer.filter(|offer| self.is_usable_offer(fetch, &candidate.name, offer)) {
                 return Some((candidate.peer, offer));
@@ -272,13 +214,9 @@ impl Fetcher {
         if self.services().store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
             return true;
         }
-        let range = 0..u64::MAX;
-        let Some((mut source, offer)) =
-            self.services().site.get(from, &key, KnownContent::Nothing, range, FIRST_BYTE_TIMEOUT).await
-        else {
-            return false;
-        };
-        source.set_rate_limiter(self.0.copies.clone());
+        // Request only the description and the hashes. The download requests the content at the permitted rate.
+        let opened = self.services().site.get(from, &key, KnownContent::Nothing, 0..0, FIRST_BYTE_TIMEOUT).await;
+        let Some((source, offer)) = opened.filter(|(_, offer)| offer.object.is_some()) else { return false };
         let url = offer.metadata.url.clone();
         if self.is_purged(&url, key, &url, offer.confirmed_age) {
             return false;
@@ -294,11 +232,21 @@ impl Fetcher {
         }
     }
 
+    /// Starts a download from `candidate`, without revalidating its offer.
+    pub(super) async fn download_from_candidate(
+        &self,
+        fetch: &FetchRequest,
+        mut candidate: PeerCandidate,
+    ) -> Option<Arc<Download>> {
+        let (source, offer) = self.open_at_peer(fetch, &candidate).await?;
+        self.accept_offer(fetch, &mut candidate, source, offer).await
+    }
+
     /// Starts the download of a peer's offer. Returns `None` if it cannot start or turns out to be other content.
     async fn accept_offer(
         &self,
         fetch: &FetchRequest,
-        candidate: &PeerCandidate,
+        candidate: &mut PeerCandidate,
         source: PeerSource,
         offer: PeerOffer,
     ) -> Option<Arc<Download>> {
@@ -308,6 +256,7 @@ impl Fetcher {
         let mut download = self.download_from_peer(fetch, candidate.name, source, offer);
         // Always cache metadata, because it is small and every client requests it.
         download.options.keep = candidate.keep || !is_sure || fetch.expected.class != Class::Package;
+        download.lease = candidate.lease.take();
         let download = self.start_download(download).ok()?;
         if !is_sure && download.wait_until_stored().await.is_none() {
             // A mismatch in a peer's copy does not mean that upstream contradicts the checksum.
@@ -318,8 +267,11 @@ impl Fetcher {
     }
 
     async fn open_at_peer(&self, fetch: &FetchRequest, candidate: &PeerCandidate) -> Option<(PeerSource, PeerOffer)> {
-        let PeerCandidate { peer, name, timeout, .. } = candidate;
-        let got = self.services().site.get(*peer, name, KnownContent::Nothing, 0..u64::MAX, *timeout).await;
+        let (site, PeerCandidate { peer, name, timeout, .. }) = (&self.services().site, candidate);
+        let got = match candidate.delegation.clone() {
+            Some(delegation) => site.delegate(*peer, name, delegation, *timeout).await,
+            None => site.get(*peer, name, KnownContent::Nothing, 0..u64::MAX, *timeout).await,
+        };
         got.filter(|(_, offer)| self.is_usable_offer(fetch, name, offer))
     }
 
@@ -364,7 +316,9 @@ fn may_be_same_content(fetch: &FetchRequest, offer: &PeerOffer) -> bool {
     let kind = |digest: &Digest| digest.algorithm();
     fetch.expected.class == Class::Package
         && offer.metadata.digest.as_ref().map(kind) != fetch.expected.digest().map(kind)
-        && offer.total.is_some_and(|total| Some(total) == fetch.expected.size() && total <= COMPARED_BYTES_MAX)
+        && offer.total.is_some_and(|total| {
+            Some(total) == fetch.expected.size() && (total <= COMPARED_BYTES_MAX || offer.object.is_none())
+        })
 }
 
 /// Derives a version ID from upstream's validators, which is the same on all nodes. Returns `None` if there are no
@@ -385,6 +339,8 @@ fn version_name(headers: &HeaderMap) -> Option<protocol::Version> {
 pub(super) struct ClusterState {
     /// The download lease, which also reports progress to the other nodes.
     pub(super) download_lease: Option<DownloadLease>,
+    /// Whether the lease is for a download from a peer, which this node relays to others.
+    is_relay: bool,
     /// The expected object ID, if a peer has reported one.
     object: Option<ObjectId>,
     /// The hashes for verifying ranges that come from other peers.
@@ -405,6 +361,7 @@ impl ClusterState {
     ) -> Self {
         let mut cluster = Self { download_lease: lease, object, ..Self::default() };
         if let DownloadSource::Peer(peer) = source {
+            cluster.is_relay = cluster.download_lease.is_some();
             cluster.peers.insert(peer.peer());
             cluster.last_peer = Some(peer.peer());
             cluster.first = peer_key.map(|key| (peer.peer(), key));
@@ -427,7 +384,15 @@ impl Download {
     /// Returns the peer that supplies this download, if any.
     pub fn peer(&self) -> Option<NodeId> {
         let cluster = self.cluster.lock();
-        cluster.last_peer.filter(|_| cluster.download_lease.is_none())
+        cluster.last_peer.filter(|_| cluster.download_lease.is_none() || cluster.is_relay)
+    }
+
+    /// Takes over the lease under which this download from a peer was started.
+    pub(super) fn adopt_lease(&self, lease: Option<DownloadLease>) {
+        if lease.is_some() && self.outcome.get().is_none() {
+            let mut cluster = self.cluster.lock();
+            (cluster.download_lease, cluster.is_relay) = (lease, true);
+        }
     }
 
     /// Returns the expected object ID, if a peer that has the complete object has reported it.
@@ -442,9 +407,19 @@ impl Download {
             return None;
         }
         let site = &self.fetcher.services().site;
-        // The holder of the download lease must not follow another node.
-        let follows = if self.cluster.lock().download_lease.is_some() { 0 } else { FOLLOWED_PEERS_MAX };
-        let mut turns = SourceSelector { key: self.key(), candidates: peer_candidates(site, [self.key()]), follows };
+        // The lease for a route ends with that route. It is released after unlocking, because the site takes its own
+        // lock.
+        let (ended, has_lease) = {
+            let mut cluster = self.cluster.lock();
+            let was_relay = std::mem::take(&mut cluster.is_relay);
+            (cluster.download_lease.take_if(|_| was_relay), cluster.download_lease.is_some())
+        };
+        drop(ended);
+        let mut turns = SourceSelector::new(self.key(), near_candidates(site, [self.key()]), LeaseDetails::default());
+        // The holder of the lease for upstream must not follow another node.
+        if has_lease {
+            turns.lease_requests_left = 0;
+        }
         loop {
             let (last, is_known) = (self.cluster.lock().last_peer, !turns.candidates.is_empty());
             let candidate = match turns.next_source(site, last).await {
@@ -460,9 +435,22 @@ impl Download {
                 self.cluster.lock().peers.remove(&candidate.peer);
             }
             if let Some(found) = self.try_peer(&candidate, gap).await {
+                self.adopt_lease(candidate.lease);
                 return Some(found);
             }
         }
+    }
+
+    /// Opens `gap` at a peer in another zone, however slow the link is. This is for an unreachable upstream.
+    pub(super) async fn request_from_other_zones(&self, gap: &Range<u64>) -> Option<PeerSource> {
+        for candidate in far_candidates(&self.fetcher.services().site, [self.key()]) {
+            if let Some(found) = self.try_peer(&candidate, gap).await {
+                let mut cluster = self.cluster.lock();
+                cluster.is_relay = cluster.download_lease.is_some();
+                return Some(found);
+            }
+        }
+        None
     }
 
     async fn try_peer(&self, candidate: &PeerCandidate, gap: &Range<u64>) -> Option<PeerSource> {
@@ -520,7 +508,7 @@ impl Download {
         let own = self.peer().map(|peer| PeerCandidate::named(peer, self.key_at(peer)));
         for candidate in own
             .into_iter()
-            .chain(peer_candidates(&self.fetcher.services().site, [self.key(), self.plan().url.key_hash()]))
+            .chain(all_candidates(&self.fetcher.services().site, [self.key(), self.plan().url.key_hash()]))
         {
             if tried.len() < PEERS_MAX
                 && tried.insert(candidate.peer)
@@ -545,11 +533,14 @@ impl Download {
         }
     }
 
-    /// Returns the peers that have the complete object, starting with `first` and then best first.
+    /// Returns `first`, followed by the peers of this zone that have the complete object, best first. Further peers of
+    /// other zones would only compete for the same link.
     pub(super) fn peer_sources(&self, first: NodeId) -> Vec<protocol::Source> {
-        let mut holders = self.fetcher.services().site.plan_fetch(&self.key()).sources;
+        let site = &self.fetcher.services().site;
+        let mut holders = site.plan_fetch(&self.key()).sources;
         let known = holders.iter().find(|holder| holder.peer == first).copied();
-        let first = known.unwrap_or(protocol::Source { peer: first, hedge_after: FIRST_BYTE_TIMEOUT / 2 });
+        let hedge_after = (FIRST_BYTE_TIMEOUT / 2).max(site.response_time(first));
+        let first = known.unwrap_or(protocol::Source { peer: first, hedge_after });
         // Replication is not urgent, so it uses only one peer.
         holders.retain(|holder| holder.peer != first.peer && !self.options.is_copy);
         let mut cluster = self.cluster.lock();

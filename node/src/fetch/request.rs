@@ -201,8 +201,8 @@ pub(crate) enum MetadataSource {
 }
 
 impl Fetcher {
-    /// Fetches content, or joins a fetch of the same content. Also returns whether it has joined one. Top-level metadata
-    /// must go through `Snapshots::fetch` instead.
+    /// Fetches content, or joins a fetch of the same content. Also returns whether it has joined one. Top-level
+    /// metadata must go through `Snapshots::fetch` instead.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
         if let CachingPolicy::Rfc9111(other) = &fetch.caching {
             return self.fetch_other_content(&fetch, other).await;
@@ -243,7 +243,7 @@ impl Fetcher {
                 Err(lease) => {
                     let mut results = MirrorResults::default();
                     results.lease = lease;
-                    let fetched = self.fetch_from_mirrors(fetch, &mut results).await;
+                    let fetched = self.fetch_with_detour(fetch, &mut results).await;
                     results.lease.report_version(fetch, &fetched);
                     fetched
                 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::hasher::Hasher;
 use super::write_buffer::WriteBuffer;
 use super::{Download, DownloadSource};
+use crate::cluster::source::PeerSource;
 use crate::fault::{Cause, Fault};
 use crate::rules::resume::{self, BodyPosition};
 use crate::store::PartialObject;
@@ -26,6 +27,9 @@ const NOTIFY_BYTES: u64 = 2 * 1024 * 1024;
 /// Readers are also notified of new bytes after this time. On a busy machine even a slow source may never appear idle,
 /// and peers switch to another source if they receive nothing.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Up to this many bytes arrive with the response headers, so they do not count towards the measured rate.
+const EARLY_BYTES: u64 = 64 * 1024;
 
 /// A response body that is being received.
 pub(super) struct Transfer {
@@ -50,7 +54,12 @@ impl Transfer {
             notified_until: at,
             shown_at: Instant::now(),
         };
+        let started = Instant::now();
         let ended = self.receive(&mut received).await;
+        if matches!(self.source, DownloadSource::Upstream(_)) && download.options.throttle.is_none() {
+            let bytes = (received.buffer.end - at).saturating_sub(EARLY_BYTES);
+            download.fetcher.services().site.record_download(None, bytes, started.elapsed());
+        }
         received.write_all()?;
         ended
     }
@@ -192,13 +201,16 @@ fn should_notify(bytes: u64, pause: Duration) -> bool {
 
 /// Requests `gap` from a peer, or else from the upstream URL with index `source`.
 pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: usize) -> Result<Transfer, Fault> {
-    if let Some(peer) = download.request_from_peers(&gap).await {
+    if download.options.is_copy && !download.has_readers() {
+        return Err(Fault::internal("the peer did not send the rest of the file being replicated"));
+    }
+    let from_peer = |peer: PeerSource| {
         tracing::info!(url = %download.plan().url, from = gap.start, peer = %peer.peer(), "resuming a download");
         let part = BodyPosition { at: gap.start, total: None };
-        return Ok(Transfer { source: DownloadSource::Peer(Box::new(peer)), part, compare_until: gap.start });
-    }
-    if download.options.is_copy && !download.has_readers() {
-        return Err(Fault::internal("no peer has the rest of the file being replicated"));
+        Transfer { source: DownloadSource::Peer(Box::new(peer)), part, compare_until: gap.start }
+    };
+    if let Some(peer) = download.request_from_peers(&gap).await {
+        return Ok(from_peer(peer));
     }
     let sources = &download.options.sources;
     let Some(url) = sources.get(source % sources.len().max(1)) else {
@@ -206,7 +218,12 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
     };
     let request = gap_request(download, &gap, source);
     let same_source = download.began_with(source);
-    let (response, part) = download.request_range(url, download.version(), &request, same_source).await?;
+    let (response, part) = match download.request_range(url, download.version(), &request, same_source).await {
+        Err(fault) if fault.is_unreachable() => {
+            return download.request_from_other_zones(&gap).await.map(from_peer).ok_or(fault);
+        }
+        response => response?,
+    };
     tracing::info!(url = %download.plan().url, from = part.at, source = %url, "resuming a download");
     Ok(Transfer { source: DownloadSource::Upstream(Box::new(response)), part, compare_until: gap.start })
 }

@@ -1,10 +1,14 @@
 //! Queries rtnetlink(7) for address flags that `getifaddrs` omits. `/proc` has the same information, but may be hidden
 //! from a sandboxed service.
 
+mod tcp;
+
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
+
+pub use tcp::{TcpSender, tcp_senders};
 
 /// The maximum size of one netlink datagram from the kernel, in bytes.
 const RESPONSE_MAX: usize = 32 * 1024;

@@ -22,6 +22,11 @@ impl RateLimiter {
         Self { bytes_per_second, sharers: AtomicUsize::new(1), paid_until: Mutex::new(None) }
     }
 
+    /// Returns the number of bytes in one burst, or `None` if there is no limit.
+    pub fn burst_bytes(&self) -> Option<u64> {
+        self.bytes_per_second.filter(|rate| *rate > 0).map(|rate| rate / 4)
+    }
+
     /// Divides the rate equally among `sharers` users, each of which has its own `RateLimiter`.
     pub fn share_among(&self, sharers: usize) {
         self.sharers.store(sharers.max(1), Ordering::Relaxed);
@@ -33,7 +38,7 @@ impl RateLimiter {
         paid_until.is_some_and(|until| until + Duration::from_secs(1) > now)
     }
 
-    /// Accounts for bytes that have already been received, and returns how long to wait before reading more.
+    /// Accounts for `bytes`, and returns how long to wait before the transfer continues.
     pub fn reserve(&self, bytes: u64, now: Instant) -> Duration {
         let Some(rate) = self.bytes_per_second.filter(|rate| *rate > 0) else { return Duration::ZERO };
         let sharers = self.sharers.load(Ordering::Relaxed);

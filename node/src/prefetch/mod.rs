@@ -4,7 +4,8 @@
 //! The plan is based on the metadata that clients have requested through this node. Downloads work like client
 //! requests: other nodes are tried first, each file crosses the uplink once, and its digest is verified. Each node
 //! makes its own plan. If several nodes plan the same file, its coordinator downloads it, and the others take over if
-//! that does not happen in time.
+//! that does not happen in time. A zone behind a thin link leaves the downloads to its parent zone, and takes over only
+//! while the link is idle.
 
 mod configured;
 mod import;
@@ -91,6 +92,8 @@ enum Activity {
     Fetching,
     /// Waiting for the prefetch window to open.
     Waiting,
+    /// Waiting for other traffic to leave the link to the parent zone.
+    Yielding,
 }
 
 /// A planned download and its progress.
@@ -218,6 +221,7 @@ impl Prefetcher {
             Activity::Checking => "looking for new metadata".into(),
             Activity::Planning => "planning".into(),
             Activity::Fetching => "fetching".into(),
+            Activity::Yielding => "waiting for the link to the parent zone to be idle".into(),
             Activity::Waiting => format!("waiting {} min for the prefetch window", until_open()),
         }
     }
@@ -226,20 +230,21 @@ impl Prefetcher {
         schedule::time_until_window(self.0.config.window, now.since(now.midnight()).as_secs())
     }
 
-    /// Waits until the prefetch window is open, unless the round was requested manually. Downloads are paused during
-    /// the wait.
+    /// Waits until the prefetch window is open and no busy link lies between this zone and upstream, unless the round
+    /// was requested manually. Downloads are paused during the wait.
     async fn wait_for_window(&self) {
         loop {
             let until_open = self.time_until_window(self.0.clock.wall_time());
-            if until_open.is_zero() || self.lock_state().is_urgent {
+            if until_open.is_zero() && !self.0.site.is_link_to_upstream_busy() || self.lock_state().is_urgent {
                 self.0.throttle.set_open(true);
                 return;
             }
             self.0.throttle.set_open(false);
-            let doing = std::mem::replace(&mut self.lock_state().activity, Activity::Waiting);
+            let activity = if until_open.is_zero() { Activity::Yielding } else { Activity::Waiting };
+            let doing = std::mem::replace(&mut self.lock_state().activity, activity);
             tokio::select! {
                 // Check again at least once a minute, in case the system clock is changed.
-                () = tokio::time::sleep(until_open.min(Duration::from_secs(60))) => {}
+                () = tokio::time::sleep(if until_open.is_zero() { POLL_INTERVAL } else { until_open.min(Duration::from_secs(60)) }) => {}
                 () = self.0.call.notified() => {}
             }
             self.lock_state().activity = doing;
@@ -363,10 +368,11 @@ impl Prefetcher {
         }
     }
 
-    /// Returns whether this node is the coordinator for the file, and so responsible for downloading it.
+    /// Returns whether this node is the file's coordinator in a zone without a parent, and so responsible for
+    /// downloading it.
     fn is_coordinator_for(&self, wanted: &PlannedFile) -> bool {
         let (key, classified) = self.0.fetcher.services().options.resolve_url(&wanted.url, wanted.checksum.as_ref());
-        self.0.site.is_alone() || self.0.site.is_coordinator_for(&classified.key(&key))
+        self.0.site.is_alone() || self.0.site.should_prefetch(&classified.key(&key))
     }
 
     /// Waits until `GRACE_PERIOD` after `since` for another node to download the file. Returns whether the site now has

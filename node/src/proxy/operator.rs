@@ -62,7 +62,7 @@ impl Proxy {
         let keys = [expected.key(key), key.key_hash()];
         let may_come_from_peers = self.services().options.keyring_for(key).is_none();
         keys.iter().any(|key| self.services().downloads.is_downloading(key))
-            || may_come_from_peers && keys.iter().any(|key| !self.services().site.plan_fetch(key).sources.is_empty())
+            || may_come_from_peers && keys.iter().any(|key| self.services().site.is_available_from_peers(key))
     }
 
     /// Purges a URL on all nodes that are up. With `below`, purges all URLs that start with it.

@@ -1,5 +1,5 @@
-//! Serves peers from the cache or from downloads in progress. It **never contacts upstream**, so peer requests cannot
-//! loop.
+//! Serves peers from the cache or from downloads in progress. It starts a download only for a node of another zone
+//! that delegates one (see `fetch/zones.rs`).
 //!
 //! The caller provides the stream. Cached bytes are verified before they are sent. If damage is found partway through,
 //! the stream ends and the peer continues from another source.
@@ -148,7 +148,12 @@ impl PeerService {
         get: &GetRequest,
     ) -> io::Result<TransferOutcome> {
         let key = KeyHash(get.key.0);
-        let mut here = pin!(self.0.fetcher.local_content(&key, get.known_object.map(ObjectId)));
+        let mut here = pin!(async {
+            match &get.delegation.0 {
+                Some(delegation) => self.0.fetcher.delegated_content(&key, delegation).await,
+                None => self.0.fetcher.local_content(&key, get.known_object.map(ObjectId)).await,
+            }
+        });
         let here = loop {
             match timeout(KEEP_ALIVE_INTERVAL, here.as_mut()).await {
                 Ok(here) => break here,
@@ -286,10 +291,12 @@ impl<S: AsyncRead + Unpin> PeerExchange<'_, S> {
         let mut stream = (&mut self.stream).take((HEADER_MAX + GetRequest::BODY_MAX) as u64);
         loop {
             let header = wire::parse_header(&bytes).map_err(io::Error::other)?;
+            if header.is_some_and(|header| header.body > GetRequest::BODY_MAX) {
+                return Err(io::Error::other(wire::WireError::TooLong));
+            }
             if let Some(header) = header.filter(|header| bytes.len() >= header.head + header.body) {
                 return GetRequest::decode(&bytes[..header.head + header.body]).map_err(io::Error::other);
             }
-            // The read also returns 0 when the request exceeds its size limit.
             if stream.read_buf(&mut bytes).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

@@ -23,7 +23,12 @@ const REASONS_MAX: usize = 1000;
 /// The maximum length of a remembered message, in characters.
 const TEXT_MAX: usize = 300;
 
+/// The target of the events that tell why a source was chosen. Every download has one, so they are kept in a list of
+/// their own, where they cannot displace the rarer events.
+pub const SOURCE_TARGET: &str = "imirror::fetch::source";
+
 static RECENT_REASONS: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
+static RECENT_SOURCES: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());
 
 static CLOCK: LazyLock<Clock> = LazyLock::new(Clock::system);
 
@@ -40,7 +45,12 @@ pub fn reason_layer<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
 
 /// Returns the remembered events whose URL satisfies `wanted`, newest first.
 pub fn reasons_matching(wanted: impl Fn(&str) -> bool) -> Vec<Reason> {
-    RECENT_REASONS.lock().iter().filter(|reason| wanted(&reason.url)).cloned().collect()
+    let mut reasons = Vec::new();
+    for list in [&RECENT_REASONS, &RECENT_SOURCES] {
+        reasons.extend(list.lock().iter().filter(|reason| wanted(&reason.url)).cloned());
+    }
+    reasons.sort_by_key(|reason| std::cmp::Reverse(reason.at));
+    reasons
 }
 
 impl<S: Subscriber> Layer<S> for ReasonLayer {
@@ -49,7 +59,8 @@ impl<S: Subscriber> Layer<S> for ReasonLayer {
         event.record(&mut recorded);
         let text: String = [recorded.message, recorded.why].concat().chars().take(TEXT_MAX).collect();
         let reason = Reason { at: CLOCK.now(), url: recorded.url, why: text };
-        let mut latest = RECENT_REASONS.lock();
+        let mut latest =
+            if event.metadata().target() == SOURCE_TARGET { &RECENT_SOURCES } else { &RECENT_REASONS }.lock();
         // A repeated event replaces its earlier occurrence.
         latest.retain(|known| (&known.url, &known.why) != (&reason.url, &reason.why));
         latest.push_front(reason);

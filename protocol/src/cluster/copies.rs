@@ -1,5 +1,5 @@
 //! Places copies on other nodes, because the objects are popular or this node is draining, and accepts copies from
-//! them.
+//! them. Copies stay in their zone, unless a draining node has no neighbour that can take them.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -7,7 +7,6 @@ use core::time::Duration;
 use super::Cluster;
 use crate::health::RequestOutcome;
 use crate::identity::{Key, NodeId};
-use crate::leases::LeaseContext;
 use crate::message::Message;
 use crate::output::{Output, PeerFault};
 use crate::rendezvous::coordinator;
@@ -36,8 +35,9 @@ impl Cluster {
     pub(super) fn place_copies(&mut self) {
         let mut replication = core::mem::replace(&mut self.replication, crate::replication::Replication::new(0));
         let own = self.own;
-        let is_coordinator = |key| coordinator(key, self.coordinators.iter().copied()) == Some(own);
-        let copies = replication.decide(self.now, own, is_coordinator, |key| self.copy_targets(key));
+        let is_coordinator =
+            |key| coordinator(key, self.coordinators_in(self.first_scope()).iter().copied()) == Some(own);
+        let copies = replication.decide(self.now, own, is_coordinator, |key| self.near(self.copy_targets(key)));
         self.replication = replication;
         for (to, key, from) in copies {
             if to == own {
@@ -46,6 +46,11 @@ impl Cluster {
                 self.send(to, Message::Copy(key, from));
             }
         }
+    }
+
+    fn near(&self, mut targets: Vec<CopyTarget>) -> Vec<CopyTarget> {
+        targets.retain(|target| !self.is_far(target.node));
+        targets
     }
 
     /// Returns all nodes that could hold a copy of `key`, including this one.
@@ -73,10 +78,12 @@ impl Cluster {
 
     /// Handles a request from a coordinator or a draining node to copy `key` from `source`.
     pub(super) fn handle_copy_request(&mut self, requester: NodeId, key: Key, source: NodeId) {
+        // A coordinator of an earlier version places copies without regard to zones.
+        let is_too_far = self.is_far(source) && !self.heads.get(source).is_some_and(|head| head.draining);
         if self.inventory.holds(key.short_hash()) {
             self.report_taken(key);
             self.send(requester, Message::Copied(key, true));
-        } else if self.is_draining() || source == self.own || !self.start_copy(requester, key, source) {
+        } else if self.is_draining() || source == self.own || is_too_far || !self.start_copy(requester, key, source) {
             self.send(requester, Message::Copied(key, false));
         }
     }
@@ -106,8 +113,7 @@ impl Cluster {
     }
 
     fn report_taken(&mut self, key: Key) {
-        let context = LeaseContext { now: self.now, own: self.own, coordinators: &self.coordinators };
-        self.leases.report_copied(&context, key, &mut self.out);
+        self.with_leases(self.first_scope(), |leases, context, out| leases.report_copied(context, key, out));
     }
 
     /// Handles a peer's report of whether it made a requested copy.
@@ -152,7 +158,10 @@ impl Cluster {
             place.holds = place.node == self.own;
             place.takes &= place.node != self.own;
         });
-        match choose_copy_route(&places, 2).filter(|_| tries > 0) {
+        match choose_copy_route(&self.near(places.clone()), 2)
+            .or_else(|| choose_copy_route(&places, 2))
+            .filter(|_| tries > 0)
+        {
             Some((to, from)) => {
                 self.offers.insert(key, Offer { to, until: self.now + OFFER_TIMEOUT, tries: tries - 1 });
                 self.send(to, Message::Copy(key, from));

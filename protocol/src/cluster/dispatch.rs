@@ -2,8 +2,7 @@
 
 use super::Cluster;
 use crate::identity::NodeId;
-use crate::leases::LeaseContext;
-use crate::message::{Message, Purge, PurgeTarget};
+use crate::message::{Message, Purge, PurgeTarget, Scope};
 use crate::output::PeerFault;
 
 /// The maximum number of frames in one `Input::Received`. A driver can pass frames singly or in batches.
@@ -19,6 +18,7 @@ impl Cluster {
         if !self.peers.is_connected(from) {
             return;
         }
+        self.membership.heard(from);
         let mut rest = bytes;
         for _ in 0..FRAMES_MAX {
             if rest.is_empty() {
@@ -50,7 +50,13 @@ impl Cluster {
 
     fn dispatch(&mut self, from: NodeId, message: Message) {
         let now = self.now;
-        let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
+        let scope = match message {
+            Message::ZoneLeaseRequest(..)
+            | Message::ZoneVerdict(..)
+            | Message::ZoneRenew(_)
+            | Message::ZoneEnded(..) => Scope::Zone,
+            _ => Scope::Site,
+        };
         match message {
             Message::Hello(hello) => self.handle_hello(from, &hello),
             Message::Swim(packet) => self.handle_swim(from, &packet),
@@ -71,20 +77,32 @@ impl Cluster {
             }
             Message::Delta(_) | Message::Page(_) | Message::Audit(_) => self.handle_inventory_response(from, message),
 
-            Message::LeaseRequest(key, broken) => {
-                let holder = self.holder_for(from, key);
-                let context = LeaseContext { now, own: self.own, coordinators: &self.coordinators };
-                self.leases.handle_request(&context, from, key, broken, holder, &mut self.out);
+            Message::Zone(report) => self.handle_zone_report(from, report),
+            Message::Measured(node, measurement) => self.record_measurement(node, measurement),
+
+            Message::LeaseRequest(key, broken) | Message::ZoneLeaseRequest(key, broken) => {
+                self.handle_lease_request(scope, from, key, broken)
             }
-            Message::Verdict(key, verdict) => self.leases.handle_verdict(&context, from, key, verdict, &mut self.out),
-            Message::Renew(keys) => self.leases.handle_renewal(now, from, &keys),
-            Message::Ended(key, stored) => self.leases.record_ended(now, from, key, stored),
+            Message::Verdict(key, verdict) | Message::ZoneVerdict(key, verdict) => {
+                self.with_leases(scope, |leases, context, out| leases.handle_verdict(context, from, key, verdict, out));
+            }
+            Message::Renew(keys) | Message::ZoneRenew(keys) => {
+                self.with_leases(scope, |leases, _, _| leases.handle_renewal(now, from, &keys));
+            }
+            Message::Ended(key, stored) | Message::ZoneEnded(key, stored) => {
+                self.with_leases(scope, |leases, _, _| leases.record_ended(now, from, key, stored));
+            }
+            Message::AliasRequest(scope, key, alias) => self.handle_alias_request(scope, from, key, alias),
+            Message::AliasVerdict(key, fetcher) => self.handle_alias_verdict(from, key, fetcher),
+
             Message::FreshnessQuery(key, age) => self.revalidations.handle_query(now, from, key, age, &mut self.out),
             Message::Freshness(key, freshness) => {
                 self.revalidations.handle_response(now, from, key, freshness, &mut self.out);
             }
             Message::Revalidated(key, version, ago) => {
-                self.revalidations.handle_report(&context, from, key, version, ago, &mut self.out);
+                self.with_revalidations(|revalidations, context, out| {
+                    revalidations.handle_report(context, from, key, version, ago, out)
+                });
             }
 
             Message::Purge(forget) => self.purges.handle_order(now, from, forget, &mut self.out),
@@ -106,6 +124,8 @@ impl Cluster {
 fn message_cost(message: Option<&Message>, bytes: usize) -> u32 {
     let work = match message {
         Some(Message::PageRequest(..)) => 64,
+        // A measurement makes the node classify all its peers again.
+        Some(Message::Measured(..)) => 64,
         Some(Message::Pull(..)) => 8,
         Some(Message::AuditRequest(..)) => 4,
         // A purge by prefix scans the whole cache, while a purge by key touches one object. The budget covers all the

@@ -8,6 +8,7 @@ use core::time::Duration;
 use crate::health::RequestOutcome;
 use crate::identity::{Key, NodeId, Version};
 use crate::message::{PurgeCause, PurgeTarget};
+use crate::zones::{LeaseDetails, Path};
 
 /// Identifies a connection. The driver assigns the numbers and must never reuse one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +63,35 @@ pub enum Input {
     /// A peer's control stream is unusable, because [`crate::message::Message::header`] rejected a frame header.
     Garbled(NodeId),
 
+    /// The current measurements of the paths to these peers. Report them after [`Input::Connected`], and then about
+    /// once per second.
+    Paths(Vec<(NodeId, Path)>),
+    /// Response to [`crate::Output::Probe`].
+    Probed {
+        /// The probed peer.
+        peer: NodeId,
+        /// The time from the request to the last byte, or [`crate::PROBE_TIMEOUT`] if the probe was abandoned.
+        took: Duration,
+    },
+    /// A transfer at full speed has ended.
+    Downloaded {
+        /// The peer that sent the data, or `None` for upstream.
+        source: Option<NodeId>,
+        /// The number of bytes received.
+        bytes: u64,
+        /// The duration of the transfer.
+        took: Duration,
+    },
+    /// The speed of this node's network interface in Mbit/s, if it reports one.
+    InterfaceSpeed(Option<u32>),
+    /// This node's traffic to clients during the last second.
+    ClientTraffic {
+        /// The rate to all clients together.
+        bytes_per_second: u64,
+        /// The number of clients for which the network held data back for the whole time.
+        waiting_clients: usize,
+    },
+
     /// The cache contains this key, either newly or from before the node started. Report each key once.
     Stored(Key),
     /// The cache no longer contains this key.
@@ -102,8 +132,9 @@ pub enum Input {
     },
 
     /// Requests a download lease, because no source in [`super::Cluster::plan_fetch`] has the key or the last source
-    /// failed. The response is [`crate::Output::Granted`] or [`crate::Output::Follow`]. It comes within 400 ms, or
-    /// within 1.4 s if the node has just started and is still connecting to known peers.
+    /// failed. The response is [`crate::Output::Granted`], [`crate::Output::Follow`] or [`crate::Output::Routed`]. On a
+    /// LAN it comes within 400 ms, or within 1.4 s if the node has just started and is still connecting to known peers.
+    /// Slow links add up to four times [`super::Cluster::longest_response_time`].
     ///
     /// To download a new version of a cached object, use a separate key, such as a hash of the URL and the validator.
     RequestLease {
@@ -111,6 +142,8 @@ pub enum Input {
         key: Key,
         /// The source that failed, if any.
         broken: Option<NodeId>,
+        /// What else is known about the object.
+        details: LeaseDetails,
     },
     /// A leased download has made progress. Report this at least every 20 s, or other nodes stop waiting for the
     /// download.

@@ -6,6 +6,7 @@ use core::time::Duration;
 
 use super::peers::ConnectionDecision;
 use super::profile::Profile;
+use super::zones::is_credible_witness;
 use super::{BATCH_DELAY, Cluster, ConnectionId, RECHECK_INTERVAL};
 use crate::identity::{Incarnation, NodeId};
 use crate::membership::{Contact, MemberView, MembershipEvent};
@@ -52,6 +53,7 @@ impl Cluster {
         match self.peers.connected(now, dialler, peer, connection, address) {
             ConnectionDecision::Refuse(why) => self.out.push(Output::Disconnect { peer, connection, why }),
             ConnectionDecision::Take(spare) => {
+                self.zones.connected(now, peer, address.map(|address| address.ip()));
                 if let Some(connection) = spare {
                     self.out.push(Output::Disconnect { peer, connection, why: PeerFault::Spare });
                     self.replicas.disconnected(peer);
@@ -76,9 +78,10 @@ impl Cluster {
         self.dial_soon();
         self.health.mark_unreachable(now, peer);
         self.dialling.disconnected(now, peer, &mut self.random);
-        self.membership.peer_disconnected(peer);
+        self.membership.connection_closed(now, peer);
         self.replicas.disconnected(peer);
-        self.leases.disconnected(now, peer);
+        self.with_all_leases(|leases, _, _| leases.disconnected(now, peer));
+        self.zones.disconnected(peer);
         self.revalidations.disconnected(now, peer);
         self.purges.peer_disconnected(peer, &mut self.out);
         self.uplink.peer_disconnected(peer);
@@ -130,7 +133,7 @@ impl Cluster {
             self.dialling.postpone(from, until);
             return;
         }
-        self.profiles.insert(from, Profile::from_wire(&hello.name.0, hello.client_port.0));
+        self.profiles.insert(from, Profile::from_wire(&hello.name.0, hello.client_port.0, &hello.addresses));
         if hello.yours > self.membership.own_contact().incarnation {
             self.handle_higher_incarnation(hello.yours);
         }
@@ -143,6 +146,7 @@ impl Cluster {
         if self.peers.record_hello(from, contact.incarnation) {
             self.health.mark_reachable(now, from);
             self.refresh_coordinator(from);
+            self.send(from, Message::Zone(self.zone_report.clone()));
             self.send_own_head(from);
             self.purges.send_remembered(now, from, &mut self.out);
             self.uplink.peer_connected(from, &mut self.out);
@@ -194,7 +198,8 @@ impl Cluster {
     }
 
     pub(super) fn handle_swim(&mut self, from: NodeId, packet: &[u8]) {
-        match self.membership.receive(self.now, from, packet) {
+        let is_credible = |node| is_credible_witness(&self.peers, &self.zones, self.now, from, node);
+        match self.membership.receive(self.now, from, packet, is_credible) {
             Some(events) => self.handle_membership_events(events),
             None => self.report_violation(from, PeerFault::Membership),
         }
@@ -220,6 +225,12 @@ impl Cluster {
                 self.dial_soon();
             }
             let contact = Contact { node: member.node, incarnation, address: member.addresses.first().copied() };
+            if member.state == MemberState::Down
+                && !is_credible_witness(&self.peers, &self.zones, self.now, from, member.node)
+                && self.membership.check_reported_death(self.now, contact)
+            {
+                continue;
+            }
             views.push(MemberView { contact, refutations: member.refutations, state: member.state });
         }
         let events = self.membership.merge(self.now, views, false);
@@ -228,7 +239,8 @@ impl Cluster {
         for member in members {
             // A node's own `Hello` takes precedence over second-hand profiles, and non-members get no profile.
             if self.is_live(member.node) && !self.peers.is_greeted(member.node) {
-                self.profiles.insert(member.node, Profile::from_wire(&member.name, member.client_port));
+                self.profiles
+                    .insert(member.node, Profile::from_wire(&member.name, member.client_port, &member.addresses));
             }
         }
     }
@@ -292,7 +304,7 @@ impl Cluster {
                 MembershipEvent::Down(node, found_out) => self.member_down(node, found_out),
                 MembershipEvent::Rejoined(incarnation) => {
                     self.schedule_head();
-                    self.leases.coordinators_changed(self.now);
+                    self.with_all_leases(|leases, context, _| leases.coordinators_changed(context.now));
                     self.out.push(Output::Rejoined(incarnation));
                 }
             }
@@ -325,7 +337,7 @@ impl Cluster {
         if let Some(contact) = contact.filter(|_| self.peers.is_greeted(node)) {
             self.membership.peer_connected(self.now, contact);
         }
-        self.leases.member_gone(node);
+        self.with_all_leases(|leases, _, _| leases.member_gone(node));
         self.purges.peer_disconnected(node, &mut self.out);
         self.replication.member_gone(self.now, node);
         self.out.push(Output::MemberDown(node));
@@ -371,7 +383,7 @@ impl Cluster {
     }
 
     pub(super) fn own_profile(&self) -> Profile {
-        Profile::from_wire(self.config.name.as_bytes(), self.config.client_port)
+        Profile::from_wire(self.config.name.as_bytes(), self.config.client_port, &self.config.addresses)
     }
 
     pub(super) fn is_live(&self, node: NodeId) -> bool {
@@ -395,7 +407,8 @@ impl Cluster {
             }
             _ => return,
         }
-        self.leases.coordinators_changed(self.now);
+        self.site_leases.coordinators_changed(self.now);
+        self.schedule_zone_refresh();
     }
 
     /// Schedules a check for due dials.
@@ -451,6 +464,7 @@ impl Cluster {
         self.health.forget(self.now, node);
         self.top_requests.remove(&node);
         self.profiles.remove(&node);
+        self.zones.forget(node);
     }
 }
 

@@ -44,6 +44,8 @@ pub(super) struct Peers {
 pub(super) struct Peer {
     pub(super) connection: ConnectionId,
     pub(super) since: Instant,
+    /// When the last message from the peer arrived.
+    pub(super) heard_at: Instant,
     dialler: NodeId,
     pub(super) address: Option<SocketAddr>,
     /// The peer's incarnation, once its `Hello` has arrived.
@@ -93,6 +95,7 @@ impl Peers {
         let new = Peer {
             connection,
             since: now,
+            heard_at: now,
             dialler,
             address,
             greeted: None,
@@ -163,12 +166,13 @@ impl Peers {
         self.peers.get(&peer).is_some_and(|peer| peer.has_sent_head)
     }
 
-    /// Charges `cost` to the peer's budget. Returns whether the budget was sufficient, and whether a flood should be
-    /// reported. The caller drops the message if the budget was not sufficient.
+    /// Records a message, and charges its `cost` to the peer's budget. Returns whether the budget was sufficient, and
+    /// whether a flood should be reported. The caller drops the message if the budget was not sufficient.
     pub(super) fn charge_budget(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
         let Some(peer) = self.peers.get_mut(&peer) else {
             return (false, false);
         };
+        peer.heard_at = now;
         let earned = now.since(peer.budget_at).as_millis() as u64 * BUDGET_PER_SECOND / 1000;
         if earned > 0 {
             peer.budget = u32::try_from(u64::from(peer.budget) + earned).unwrap_or(MESSAGE_BUDGET).min(MESSAGE_BUDGET);

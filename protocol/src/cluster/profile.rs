@@ -1,32 +1,32 @@
 //! A node's display name and the port on which it serves clients.
 
-use alloc::string::String;
+use alloc::vec::Vec;
 use core::net::SocketAddr;
 
+use crate::label::Label;
 use crate::message::NODE_NAME_MAX;
 use crate::wire::BoundedBytes;
 
 /// The details that a node advertises for display and for client configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Profile {
-    /// The display name, or empty if unknown. It has at most [`NODE_NAME_MAX`] bytes and no control characters, because
-    /// it is shown in terminals and in the web UI.
-    pub(super) name: String,
+    /// The display name, or empty if unknown.
+    pub(super) name: Label,
     /// The port for clients, or zero if unknown.
     pub(super) client_port: u16,
+    /// The addresses at which peers reach the node, best first.
+    addresses: Vec<SocketAddr>,
 }
 
 impl Profile {
     /// Creates a profile from untrusted input, sanitising and truncating the name.
-    pub(super) fn from_wire(name: &[u8], client_port: u16) -> Self {
-        let mut clean = String::new();
-        for letter in String::from_utf8_lossy(name).chars().filter(|letter| !letter.is_control()) {
-            if clean.len() + letter.len_utf8() > NODE_NAME_MAX {
-                break;
-            }
-            clean.push(letter);
-        }
-        Self { name: clean, client_port }
+    pub(super) fn from_wire(name: &[u8], client_port: u16, addresses: &[SocketAddr]) -> Self {
+        Self { name: Label::sanitised(name), client_port, addresses: addresses.to_vec() }
+    }
+
+    /// Returns all addresses at which the node serves clients, best first.
+    pub(super) fn client_addresses(&self) -> Vec<SocketAddr> {
+        self.addresses.iter().map(|address| self.client_address(*address)).collect()
     }
 
     /// Returns the name in its wire form.
@@ -50,14 +50,14 @@ mod tests {
 
     #[test]
     fn name_is_stripped_of_control_characters_and_truncated() {
-        assert_eq!(Profile::from_wire(b"lab1\x1b[2J\n", 0).name, "lab1[2J");
-        assert_eq!(Profile::from_wire(&[0xff; 64], 0).name.len(), 63, "three bytes for each that is no letter");
+        assert_eq!(&*Profile::from_wire(b"lab1\x1b[2J\n", 0, &[]).name, "lab1[2J");
+        assert_eq!(Profile::from_wire(&[0xff; 64], 0, &[]).name.len(), 63, "three bytes for each that is no letter");
     }
 
     #[test]
     fn client_address_uses_the_advertised_port() {
         let address: SocketAddr = "192.0.2.1:3142".parse().unwrap();
-        assert_eq!(Profile::from_wire(b"", 0).client_address(address).port(), 3142);
-        assert_eq!(Profile::from_wire(b"", 8080).client_address(address).port(), 8080);
+        assert_eq!(Profile::from_wire(b"", 0, &[]).client_address(address).port(), 3142);
+        assert_eq!(Profile::from_wire(b"", 8080, &[]).client_address(address).port(), 8080);
     }
 }

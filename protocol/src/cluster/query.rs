@@ -7,10 +7,10 @@ use core::net::SocketAddr;
 use core::time::Duration;
 
 use super::Cluster;
-use crate::health::FetchPlan;
+use crate::health::{FetchPlan, Source};
 use crate::identity::{Incarnation, Key, NodeId, affinity};
 use crate::membership::Contact;
-use crate::message::{Head, PurgeCause};
+use crate::message::{Head, PurgeCause, Scope};
 use crate::popularity::REQUEST_WEIGHT;
 use crate::rendezvous::coordinator;
 
@@ -76,11 +76,26 @@ impl Cluster {
     /// [`super::Input::RequestLease`] with the last one as `broken`.
     pub fn plan_fetch(&self, key: Key) -> FetchPlan {
         let holders = self.replicas.holders(key.short_hash()).filter(|peer| self.is_usable(*peer));
-        let sources = self.health.sources(self.now, key, holders.map(|peer| (peer, self.load_of(peer))));
+        let (far, near): (Vec<NodeId>, Vec<NodeId>) = holders.partition(|peer| self.is_far(*peer));
+        // The parent zone comes first, because every other zone would send the object over two links.
+        let (in_parent, elsewhere): (Vec<NodeId>, Vec<NodeId>) =
+            far.into_iter().partition(|peer| self.zones.is_in_parent_zone(*peer));
+        let (sources, mut others) = (self.rank(key, near), self.rank(key, elsewhere));
+        others.sort_by_cached_key(|source| self.zones.upstream_instead_of(source.peer).is_some());
+        let far_sources = [self.rank(key, in_parent), others].concat();
         let wanted = self.replication.local_popularity().amount(self.now, &key) >= WORTH_KEEPING;
         // Keep the object if only one peer has it, because that peer can evict it or leave at any time.
         let keep = wanted || sources.len() < 2;
-        FetchPlan { sources, keep }
+        FetchPlan { sources, far_sources, keep }
+    }
+
+    fn rank(&self, key: Key, holders: Vec<NodeId>) -> Vec<Source> {
+        let mut sources =
+            self.health.sources(self.now, key, holders.into_iter().map(|peer| (peer, self.load_of(peer))));
+        for source in &mut sources {
+            source.hedge_after = source.hedge_after.max(self.response_time(source.peer));
+        }
+        sources
     }
 
     /// Returns whether this node's cache contains `key`.
@@ -88,17 +103,32 @@ impl Cluster {
         self.inventory.holds(key.short_hash())
     }
 
-    /// Returns how many other live nodes probably have `key`, not counting draining nodes. Eviction uses this to remove
-    /// duplicates first.
+    /// Returns how many other live nodes probably have `key`, not counting draining nodes.
     pub fn copies_elsewhere(&self, key: Key) -> usize {
         self.staying_holders(key).count()
     }
 
-    /// Returns whether another node is responsible for keeping the last copy of `key`. All nodes agree on which holder
-    /// that is, so two nodes that free space at the same time do not both evict the object.
+    /// Like [`Self::copies_elsewhere`], but counts only this zone. Eviction uses this to remove duplicates first.
+    pub fn copies_nearby(&self, key: Key) -> usize {
+        self.staying_holders(key).filter(|peer| !self.is_far(*peer)).count()
+    }
+
+    /// Returns whether this node would get `key` from another node instead of upstream.
+    pub fn is_available_from_peers(&self, key: Key) -> bool {
+        self.staying_holders(key).any(|peer| self.zones.upstream_instead_of(peer).is_none())
+    }
+
+    /// Returns whether this node should be the first to prefetch `key`. A zone with a parent leaves that to the parent.
+    pub fn should_prefetch(&self, key: Key) -> bool {
+        let coordinator = coordinator(key, self.coordinators_in(self.first_scope()).iter().copied());
+        !self.zones.view.has_parent() && coordinator.is_none_or(|node| node == self.own)
+    }
+
+    /// Returns whether another node is responsible for keeping this zone's last copy of `key`. All nodes agree on which
+    /// holder that is, so two nodes that free space at the same time do not both evict the object.
     pub fn is_spare(&self, key: Key) -> bool {
         let own = (affinity(self.own, key), self.own);
-        self.staying_holders(key).any(|peer| (affinity(peer, key), peer) > own)
+        self.staying_holders(key).any(|peer| !self.is_far(peer) && (affinity(peer, key), peer) > own)
     }
 
     fn staying_holders(&self, key: Key) -> impl Iterator<Item = NodeId> {
@@ -140,7 +170,7 @@ impl Cluster {
 
     /// Returns a node's display name, if it has sent one.
     pub fn name_of(&self, node: NodeId) -> Option<&str> {
-        self.profiles.get(&node).map(|profile| profile.name.as_str()).filter(|name| !name.is_empty())
+        self.profiles.get(&node).map(|profile| &*profile.name).filter(|name| !name.is_empty())
     }
 
     /// Returns the nodes to offer to a client, least loaded first, each with its client address. The list has all live
@@ -216,7 +246,7 @@ impl Cluster {
     pub fn status(&self) -> Status {
         let member = |contact: &Contact| MemberStatus {
             node: contact.node,
-            name: self.profiles.get(&contact.node).map_or_else(String::new, |profile| profile.name.clone()),
+            name: self.profiles.get(&contact.node).map_or_else(String::new, |profile| String::from(&*profile.name)),
             address: contact.address,
             client_address: self.client_address(contact),
             connected: self.peers.is_greeted(contact.node),
@@ -232,9 +262,9 @@ impl Cluster {
         }
     }
 
-    /// Returns a node other than `requester` that probably has `key`. Returns `None` if `requester` appears to have the
-    /// key itself, because it then needs a different version.
-    pub(super) fn holder_for(&self, requester: NodeId, key: Key) -> Option<NodeId> {
+    /// Returns a node in `scope`, other than `requester`, that probably has `key`. Returns `None` if `requester`
+    /// appears to have the key itself, because it then needs a different version.
+    pub(super) fn holder_for(&self, scope: Scope, requester: NodeId, key: Key) -> Option<NodeId> {
         let own = self.inventory.holds(key.short_hash());
         if self.replicas.holds(requester, key.short_hash()) || (own && requester == self.own) {
             return None;
@@ -242,7 +272,12 @@ impl Cluster {
         if own {
             return Some(self.own);
         }
-        self.plan_fetch(key).sources.first().map(|source| source.peer).filter(|peer| *peer != requester)
+        self.plan_fetch(key)
+            .into_all_sources()
+            .next()
+            .filter(|source| scope == Scope::Site || !self.is_far(source.peer))
+            .map(|source| source.peer)
+            .filter(|peer| *peer != requester)
     }
 
     fn is_usable(&self, peer: NodeId) -> bool {

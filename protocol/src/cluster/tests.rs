@@ -66,7 +66,7 @@ fn bye_message_is_reported_as_goodbye() {
 #[test]
 fn single_node_decides_immediately() {
     let mut cluster = lone_cluster();
-    cluster.handle(at(0), Input::RequestLease { key: KEY, broken: None });
+    cluster.handle(at(0), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
     cluster.handle(at(0), Input::QueryFreshness { key: KEY, age: Duration::ZERO });
     let outputs = outputs(&mut cluster);
     assert!(outputs.contains(&Output::Granted { key: KEY, shared: true }));
@@ -91,7 +91,7 @@ fn new_node_holds_lease_requests_until_each_peer_sends_its_head() {
     let list = Message::Members(ExtendedVec::truncated([listed(PEER), listed(other)])).encode();
     cluster.handle(at(3), Input::Received { from: PEER, bytes: list });
     connect_peer(&mut cluster, other);
-    cluster.handle(at(4), Input::RequestLease { key: KEY, broken: None });
+    cluster.handle(at(4), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
     let lease_requests = |cluster: &mut Cluster| {
         let is_lease_request = |output: &Output| match output {
             Output::Send { frame, .. } => matches!(Message::decode(frame), Ok((Some(Message::LeaseRequest(..)), _))),
@@ -165,7 +165,7 @@ fn node_that_has_left_produces_no_output() {
     let mut cluster = cluster_with_peer();
     cluster.handle(at(10), Input::Leave);
     assert!(outputs(&mut cluster).iter().any(|output| matches!(output, Output::Send { to: PEER, .. })));
-    cluster.handle(at(20), Input::RequestLease { key: KEY, broken: None });
+    cluster.handle(at(20), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
     assert_eq!((outputs(&mut cluster), cluster.poll_deadline()), (vec![], None));
 }
 
@@ -200,7 +200,7 @@ fn own_address_is_not_dialled_again() {
 fn earlier_time_does_not_move_the_clock_back() {
     let mut cluster = cluster_with_peer();
     cluster.handle(at(5000), Input::Tick);
-    cluster.handle(at(10), Input::RequestLease { key: KEY, broken: None });
+    cluster.handle(at(10), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
     assert!(cluster.poll_deadline() >= Some(at(5000)));
 }
 

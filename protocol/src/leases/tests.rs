@@ -1,6 +1,7 @@
 //! Tests of download leases, from the side of the coordinator and of the requester.
 
 use super::*;
+use crate::message::Message;
 
 fn node(number: u8) -> NodeId {
     NodeId([number; 16])
@@ -13,8 +14,9 @@ fn at(millis: u64) -> Instant {
 }
 
 fn coordinator_with_leases(askers: impl Iterator<Item = u8>) -> (Leases, Vec<LeaseVerdict>) {
-    let (mut lease_requests, coordinators) = (Leases::default(), [node(1)]);
-    let context = LeaseContext { now: at(0), own: node(1), coordinators: &coordinators };
+    let (mut lease_requests, coordinators) = (Leases::new(Scope::Site), [node(1)]);
+    let context =
+        LeaseContext { now: at(0), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
     let verdicts = askers.map(|requester| lease_requests.decide(&context, node(requester), KEY, None, None)).collect();
     (lease_requests, verdicts)
 }
@@ -35,7 +37,8 @@ fn one_lease_is_granted_and_no_source_has_more_than_two_followers() {
 fn first_node_to_report_a_failed_fetcher_gets_the_lease() {
     let (mut lease_requests, _) = coordinator_with_leases(2..=9);
     let coordinators = [node(1)];
-    let context = LeaseContext { now: at(10), own: node(1), coordinators: &coordinators };
+    let context =
+        LeaseContext { now: at(10), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
     assert_eq!(lease_requests.decide(&context, node(3), KEY, Some(node(2)), None), LeaseVerdict::Granted);
     assert_eq!(lease_requests.decide(&context, node(4), KEY, Some(node(2)), None), LeaseVerdict::Follow(node(3)));
 }
@@ -44,7 +47,8 @@ fn first_node_to_report_a_failed_fetcher_gets_the_lease() {
 fn renewed_or_finished_download_is_remembered_until_it_expires() {
     let (mut lease_requests, _) = coordinator_with_leases(2..=2);
     let coordinators = [node(1)];
-    let later = LeaseContext { now: at(1900), own: node(1), coordinators: &coordinators };
+    let later =
+        LeaseContext { now: at(1900), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
     lease_requests.handle_renewal(later.now, node(2), &[KEY]);
     let context = LeaseContext { now: at(3800), ..later };
     assert_eq!(lease_requests.decide(&context, node(3), KEY, None, None), LeaseVerdict::Follow(node(2)));
@@ -60,8 +64,8 @@ fn silent_coordinator_and_deputy_lead_to_an_unshared_download() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
-    let (mut lease_requests, mut out) = (Leases::default(), Outbox::default());
-    let context = |now| LeaseContext { now, own, coordinators: &coordinators };
+    let (mut lease_requests, mut out) = (Leases::new(Scope::Site), Outbox::default());
+    let context = |now| LeaseContext { now, own, coordinators: &coordinators, response_times: ResponseTimes::lan() };
     lease_requests.request_lease(&context(at(0)), KEY, None, None, &mut out);
     assert_eq!(out.messages(), [(first.unwrap(), Message::LeaseRequest(KEY, None))]);
     assert_eq!(lease_requests.deadline(), Some(at(200)));
@@ -79,8 +83,8 @@ fn suspended_requester_extends_its_timeout() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, second) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first && Some(*node) != second).unwrap();
-    let (mut lease_requests, mut out) = (Leases::default(), Outbox::default());
-    let context = |now| LeaseContext { now, own, coordinators: &coordinators };
+    let (mut lease_requests, mut out) = (Leases::new(Scope::Site), Outbox::default());
+    let context = |now| LeaseContext { now, own, coordinators: &coordinators, response_times: ResponseTimes::lan() };
     lease_requests.request_lease(&context(at(0)), KEY, None, None, &mut out);
     out.messages();
     lease_requests.advance(&context(at(4000)), &mut out);
@@ -91,8 +95,9 @@ fn suspended_requester_extends_its_timeout() {
 
 #[test]
 fn object_with_one_holder_is_relayed_by_its_readers() {
-    let (mut lease_requests, coordinators, holder) = (Leases::default(), [node(1)], Some(node(2)));
-    let context = LeaseContext { now: at(0), own: node(1), coordinators: &coordinators };
+    let (mut lease_requests, coordinators, holder) = (Leases::new(Scope::Site), [node(1)], Some(node(2)));
+    let context =
+        LeaseContext { now: at(0), own: node(1), coordinators: &coordinators, response_times: ResponseTimes::lan() };
     let sources = [3, 4, 5].map(|requester| lease_requests.decide(&context, node(requester), KEY, None, holder));
     assert_eq!(sources, [2, 3, 4].map(|source| LeaseVerdict::Follow(node(source))));
     // The holder turns out not to have the object any more.
@@ -104,9 +109,9 @@ fn requester_reads_from_a_known_holder_despite_a_grant() {
     let coordinators = [node(1), node(2), node(3)];
     let (first, _) = coordinator_and_deputy(KEY, coordinators);
     let own = coordinators.into_iter().find(|node| Some(*node) != first).unwrap();
-    let context = |now| LeaseContext { now, own, coordinators: &coordinators };
+    let context = |now| LeaseContext { now, own, coordinators: &coordinators, response_times: ResponseTimes::lan() };
     let follows = Some(Output::Follow { key: KEY, peer: node(7) });
-    let (mut lease_requests, mut out) = (Leases::default(), Outbox::default());
+    let (mut lease_requests, mut out) = (Leases::new(Scope::Site), Outbox::default());
     lease_requests.request_lease(&context(at(0)), KEY, None, Some(node(7)), &mut out);
     out.messages();
     lease_requests.handle_verdict(&context(at(1)), first.unwrap(), KEY, LeaseVerdict::Granted, &mut out);

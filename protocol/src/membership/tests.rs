@@ -50,8 +50,9 @@ impl Site {
                 continue;
             }
             self.bytes += packet.len();
-            let events =
-                self.nodes[to].receive(self.now, contact(from, 0).node, &packet).expect("the packets are valid");
+            let events = self.nodes[to]
+                .receive(self.now, contact(from, 0).node, &packet, |_| true)
+                .expect("the packets are valid");
             packets.extend(events.into_iter().map(|event| (to, event)));
         }
     }
@@ -160,7 +161,7 @@ proptest::proptest! {
     #[test]
     fn arbitrary_packets_do_not_panic(packet in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
         let mut node = Membership::new(contact(0, 1), Random::seeded(1));
-        let _ = node.receive(Instant::default(), NodeId([1; 16]), &packet);
+        let _ = node.receive(Instant::default(), NodeId([1; 16]), &packet, |_| true);
     }
 
     #[test]
@@ -174,7 +175,7 @@ proptest::proptest! {
         for mut packet in packets {
             let place = at.index(packet.len());
             packet[place] = to;
-            let _ = other.receive(Instant::default(), NodeId([0; 16]), &packet);
+            let _ = other.receive(Instant::default(), NodeId([0; 16]), &packet, |_| true);
         }
     }
 }

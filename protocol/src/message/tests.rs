@@ -99,6 +99,22 @@ fn examples() -> Vec<Message> {
         Message::Purged(300, 2),
         Message::UsesUplink(true),
         Message::BackOff(KEY, 300),
+        Message::Zone(ZoneReport {
+            zone: "annex".into(),
+            is_configured: true,
+            has_parent: false,
+            weight: 300,
+            interface_speed: Some(1000),
+            upstream_rate: None,
+            version: "1.2".into(),
+        }),
+        Message::Measured(NODE, Measurement::Rate(300)),
+        Message::ZoneLeaseRequest(KEY, Some(NODE)),
+        Message::ZoneVerdict(KEY, LeaseVerdict::Granted),
+        Message::ZoneRenew(BoundedVec::truncated([KEY])),
+        Message::ZoneEnded(KEY, true),
+        Message::AliasRequest(Scope::Zone, KEY, KEY),
+        Message::AliasVerdict(KEY, Some(NODE)),
     ]
 }
 
@@ -248,6 +264,7 @@ fn longest_message_of_each_kind_fits_its_limit() {
             sums: BoundedVec::truncated([u64::MAX; 256]),
         }),
         Message::Renew(BoundedVec::truncated([KEY; KEYS_MAX])),
+        Message::ZoneRenew(BoundedVec::truncated([KEY; KEYS_MAX])),
         Message::Demands(BoundedVec::truncated([demand; DEMANDS_MAX])),
         Message::Tops(TopRequests {
             objects: BoundedVec::truncated([demand; TOPS_MAX]),
@@ -300,7 +317,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn arbitrary_bodies_do_not_panic(kind in 0u8..30, body in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bodies_do_not_panic(kind in 0u8..40, body in prop::collection::vec(any::<u8>(), 0..200)) {
         let bytes = encode_frame(kind, &body);
         if let Ok((Some(message), _)) = Message::decode(&bytes) {
             // Encoding a decoded message and decoding it again gives the same message.
@@ -310,7 +327,7 @@ proptest! {
     }
 
     #[test]
-    fn corrupted_messages_do_not_panic(which in 0usize..25, at: prop::sample::Index, to: u8, cut: prop::sample::Index) {
+    fn corrupted_messages_do_not_panic(which in 0..KINDS.len(), at: prop::sample::Index, to: u8, cut: prop::sample::Index) {
         let mut bytes = examples()[which].encode();
         let place = at.index(bytes.len());
         bytes[place] = to;

@@ -19,6 +19,7 @@ fn get() -> GetRequest {
         want: RequestedPart::Content,
         needs_group_list: true,
         spans: BoundedVec::truncated([Span { start: 1, end: 300 }]),
+        delegation: Appended(None),
     }
 }
 
@@ -51,7 +52,18 @@ fn encoding_matches_the_golden_bytes() {
     let (sevens, eights) = ("07".repeat(32), "08".repeat(32));
     let key = hex(b"key for examples");
     let described = "c801010465746167032231220101020309090903613a62";
-    assert_eq!(hex(&get().encode()), format!("0137{key}01{sevens}01010101ac02"));
+    assert_eq!(hex(&get().encode()), format!("0138{key}01{sevens}01010101ac0200"));
+    let delegation = Delegation {
+        description: description(),
+        source: BoundedBytes::truncated(b"c:d"),
+        size: Some(5),
+        is_direct: true,
+    };
+    let delegated = GetRequest { delegation: Appended(Some(delegation)), ..get() };
+    assert_eq!(hex(&delegated.encode()), format!("0156{key}01{sevens}01010101ac0201{described}03633a64010501"));
+    // Versions without zones omit the last field.
+    let body = &get().encode()[2..];
+    assert_eq!(GetRequest::decode(&encode_frame(GET_FRAME, &body[..body.len() - 1])), Ok(Some(get())));
     let golden = [
         format!("023c{described}{eights}f0a2040504"),
         format!("031b{described}01f0a204"),

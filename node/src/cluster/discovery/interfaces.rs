@@ -2,7 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use if_addrs::Interface;
+use if_addrs::{IfAddr, Interface};
+use ipnet::IpNet;
 
 use crate::os::{net, netlink};
 
@@ -94,6 +95,29 @@ pub fn own_addresses(listen: SocketAddr) -> Vec<SocketAddr> {
     let (mut all, temporary) = (if_addrs::get_if_addrs().unwrap_or_default(), netlink::temporary_addresses());
     all.retain(|interface| !temporary.contains(&interface.ip()));
     addresses_by_preference(&all, listen, net::routed_address())
+}
+
+/// Returns the speed in Mbit/s of the interface with this node's first address, if the interface reports one.
+pub fn interface_speed(listen: SocketAddr) -> Option<u32> {
+    let address = own_addresses(listen).first()?.ip();
+    let interface = if_addrs::get_if_addrs().ok()?.into_iter().find(|interface| interface.ip() == address)?;
+    let speed = std::fs::read_to_string(format!("/sys/class/net/{}/speed", interface.name)).ok()?;
+    speed.trim().parse().ok().filter(|speed| *speed > 0)
+}
+
+/// Returns whether `address` is reachable without a router or a tunnel.
+pub fn is_on_link(address: IpAddr) -> bool {
+    address.is_loopback() || shares_subnet(&if_addrs::get_if_addrs().unwrap_or_default(), address)
+}
+
+fn shares_subnet(all: &[Interface], address: IpAddr) -> bool {
+    all.iter().filter(|interface| may_reach_peers(&interface.name) && !interface.is_p2p()).any(|interface| {
+        let prefix = match &interface.addr {
+            IfAddr::V4(v4) => v4.prefixlen,
+            IfAddr::V6(v6) => v6.prefixlen,
+        };
+        IpNet::new(interface.ip(), prefix).is_ok_and(|subnet| subnet.contains(&address))
+    })
 }
 
 /// Orders the usable addresses, because only the first few are advertised. Each interface's first address of each

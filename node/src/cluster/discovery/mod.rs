@@ -22,7 +22,7 @@ use tokio::task::JoinHandle;
 
 use crate::os::tasks;
 
-pub use interfaces::own_addresses;
+pub use interfaces::{interface_speed, is_on_link, own_addresses};
 use remembered::MemberAddresses;
 
 /// The capacity of the candidate queue. When it is full, the discovery tasks wait, so no candidate is lost.

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
 use super::warnings::PeerWarning;
-use super::{Load, Site, SiteHost, SiteState, reports};
+use super::{Load, Site, SiteHost, SiteState, reports, zones};
 use crate::cluster::discovery::Candidate;
 use crate::cluster::endpoint::canonical_address;
 use crate::cluster::links::{self, Link, LinkEvent, NewConnection, StreamKind};
@@ -116,8 +116,10 @@ impl Site {
         let id = ConnectionId(self.0.connections.fetch_add(1, Ordering::Relaxed));
         let site = self.clone();
         let (link, work) = connected_peer.into_link(id, move |event| site.handle_event(peer, event));
+        let path = link.path();
         self.0.lock_state().links.entry(peer).or_default().push(link);
         self.0.handle_input(Input::Connected { peer, connection: id, address: Some(address), dialled });
+        self.0.handle_input(Input::Paths(vec![(peer, path)]));
         work.await;
         // If the state machine requested the disconnection, the link has already been removed.
         if self.0.lock_state().unlink(peer, id).is_some() {
@@ -138,6 +140,7 @@ impl Site {
                     match stream.request().await {
                         Some(StreamKind::Object) => host.serve(peer, stream).await,
                         Some(StreamKind::Report) => reports::respond_to_report_query(stream, host.as_ref()).await,
+                        Some(StreamKind::Probe) => zones::respond_to_probe(stream).await,
                         None => {}
                     }
                 });
@@ -162,6 +165,7 @@ impl Site {
                     self.0.handle_input(Input::Load { load, free_space, bytes });
                     let users = self.0.lock_state().cluster.uplink_users();
                     self.0.handle_input(Input::UsesUplink(host.share_uplink(users)));
+                    self.report_paths();
                     self.save_addresses();
                 }
                 Ok(()) = addresses.changed() => {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use imirror_protocol::{Input, Key, NodeId, Output, PeerFault};
 use tokio::sync::mpsc;
 
+use super::leases::LeaseResponse;
 use super::warnings::PeerWarning;
 use super::{PurgeOrder, PurgeResult, Site, SiteHost, SiteInner, SiteState};
 use crate::content::KeyHash;
@@ -19,6 +20,7 @@ const LEFT_MAX: usize = 1024;
 /// Slow work that runs in its own task. The state machine limits how much of it runs concurrently.
 pub(super) enum BackgroundJob {
     Dial(SocketAddr),
+    Probe(NodeId),
     Copy { key: Key, from: NodeId },
     Purge { id: u64, order: PurgeOrder },
 }
@@ -49,6 +51,7 @@ impl Site {
         let site = self.clone();
         match job {
             BackgroundJob::Dial(address) => drop(tasks::spawn("dial", async move { site.dial(address).await })),
+            BackgroundJob::Probe(peer) => drop(tasks::spawn("probe a link", async move { site.probe(peer).await })),
             BackgroundJob::Copy { key, from } => {
                 let copied = host.copy_from_peer(KeyHash(key.0), from);
                 tasks::spawn("copy", async move {
@@ -92,6 +95,7 @@ impl SiteInner {
                 }
             }
             Output::Dial(address) => drop(self.jobs.send(BackgroundJob::Dial(address))),
+            Output::Probe(peer) => drop(self.jobs.send(BackgroundJob::Probe(peer))),
             Output::Copy { key, from } => drop(self.jobs.send(BackgroundJob::Copy { key, from })),
             Output::Purge { id, target: what, cause, age } => {
                 drop(self.jobs.send(BackgroundJob::Purge { id, order: PurgeOrder { target: what, cause, age } }));
@@ -109,12 +113,13 @@ impl SiteInner {
             }
             Output::Granted { key, shared } => {
                 tracing::debug!(?key, shared, "download lease granted");
-                state.resolve_lease_requests(key, None);
+                state.resolve_lease_requests(key, LeaseResponse::Granted);
             }
             Output::Follow { key, peer } => {
                 tracing::debug!(?key, %peer, "reading the download from a peer");
-                state.resolve_lease_requests(key, Some(peer));
+                state.resolve_lease_requests(key, LeaseResponse::Follow(peer));
             }
+            Output::Routed { key, route } => state.resolve_lease_requests(key, LeaseResponse::Routed(route)),
             Output::Revalidate(key) => state.resolve_freshness_queries(key, None),
             Output::Fresh { key, version, age, by } => state.resolve_freshness_queries(key, Some((version, age, by))),
             Output::HandedOver { key, to } => {
@@ -130,6 +135,11 @@ impl SiteInner {
             Output::MemberDown(peer) => {
                 tracing::info!(node = %peer, "a node has left");
                 self.members_changed(state);
+            }
+            Output::ZonesChanged { zones: 1, .. } => tracing::info!("the site has one zone"),
+            Output::ZonesChanged { zones, own, parent } => {
+                let route = parent.map(|parent| format!(" and downloads through zone {parent}")).unwrap_or_default();
+                tracing::info!("the site has {zones} zones; this node is in zone {own}{route}");
             }
             Output::Goodbye(peer) => {
                 if state.left.len() >= LEFT_MAX {

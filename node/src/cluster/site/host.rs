@@ -17,6 +17,10 @@ pub trait SiteHost: Send + Sync + 'static {
     fn purge(&self, order: PurgeOrder) -> BoxFuture<'static, u64>;
     /// Returns this node's current load and cache usage.
     fn load(&self) -> Load;
+    /// Returns the total number of bytes that this node has written to client connections.
+    fn bytes_sent_to_clients(&self) -> u64 {
+        0
+    }
     /// Sets this node's share of the upstream bandwidth limit, given the number of `nodes` that share it, including
     /// this one. Returns whether this node is downloading, or false if there is no limit.
     fn share_uplink(&self, nodes: usize) -> bool;

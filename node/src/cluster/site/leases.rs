@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use imirror_protocol::{Input, Instant, Key, NodeId, Version};
+use imirror_protocol::{Input, Instant, Key, LeaseDetails, NodeId, Route, Version};
 use tokio::sync::oneshot;
 
 use super::{Site, SiteState, protocol_key};
@@ -26,6 +26,16 @@ pub enum LeaseOutcome {
     Granted(DownloadLease),
     /// This node reads from the given peer, which has the object or is downloading it.
     Follow(NodeId),
+    /// This node holds the lease, and gets the object by this route.
+    Routed(DownloadLease, Route),
+}
+
+/// The state machine's response to a lease request.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum LeaseResponse {
+    Granted,
+    Follow(NodeId),
+    Routed(Route),
 }
 
 /// The result of a freshness query.
@@ -43,21 +53,21 @@ pub(super) type RevalidationResult = (Version, Duration, NodeId);
 impl Site {
     /// Requests a download lease for `key`. `broken` is a source that has just failed. Normally completes in a fraction
     /// of a second.
-    pub async fn request_lease(&self, key: &KeyHash, broken: Option<NodeId>) -> LeaseOutcome {
+    pub async fn request_lease(&self, key: &KeyHash, broken: Option<NodeId>, details: LeaseDetails) -> LeaseOutcome {
         let key = protocol_key(key);
         let (response, answered) = oneshot::channel();
         self.0.lock_state().lease_requests.entry(key).or_default().push(response);
-        self.0.handle_input(Input::RequestLease { key, broken });
+        self.0.handle_input(Input::RequestLease { key, broken, details });
         let is_young = self.0.origin.elapsed() < Duration::from_secs(1);
         let timeout = if is_young { LEASE_TIMEOUT_AT_STARTUP } else { LEASE_TIMEOUT };
-        match tokio::time::timeout(timeout, answered).await {
-            Ok(Ok(Some(peer))) => LeaseOutcome::Follow(peer),
-            _ => LeaseOutcome::Granted(DownloadLease {
-                site: self.clone(),
-                key,
-                stored: false,
-                reported_at: self.0.now(),
-            }),
+        // The request can wait for a coordinator and a deputy, first in the zone and then in the site.
+        let timeout = timeout + 4 * self.0.lock_state().cluster.longest_response_time();
+        let response = tokio::time::timeout(timeout, answered).await;
+        let lease = || DownloadLease { site: self.clone(), key, stored: false, reported_at: self.0.now() };
+        match response {
+            Ok(Ok(LeaseResponse::Follow(peer))) => LeaseOutcome::Follow(peer),
+            Ok(Ok(LeaseResponse::Routed(route))) => LeaseOutcome::Routed(lease(), route),
+            _ => LeaseOutcome::Granted(lease()),
         }
     }
 
@@ -86,9 +96,9 @@ impl Site {
 }
 
 impl SiteState {
-    pub(super) fn resolve_lease_requests(&mut self, key: Key, follow: Option<NodeId>) {
+    pub(super) fn resolve_lease_requests(&mut self, key: Key, response: LeaseResponse) {
         for waiter in self.lease_requests.remove(&key).unwrap_or_default() {
-            let _ = waiter.send(follow);
+            let _ = waiter.send(response);
         }
     }
 
@@ -99,7 +109,8 @@ impl SiteState {
     }
 }
 
-/// The lease to download an object from upstream for the whole site. Dropping it reports the end of the download.
+/// The lease to download an object for the whole site, or for this node's zone. Dropping it reports the end of the
+/// download.
 #[derive(Debug)]
 pub struct DownloadLease {
     site: Site,

@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use super::{Site, SiteHost};
 use crate::cluster::links::{PeerStream, StreamKind};
 
-/// The maximum size of a query, in bytes. Earlier versions read only 64 bytes.
-const QUERY_MAX: u64 = 1024 * 1024;
+/// The maximum size of a query, in bytes. A longer query gets an empty response. Earlier versions read only 64 bytes.
+pub(super) const QUERY_MAX: usize = 1024 * 1024;
 
 /// The maximum size of a response, in bytes. A longer response is discarded.
 const RESPONSE_MAX: u64 = 1024 * 1024;
@@ -40,8 +40,8 @@ impl Site {
 /// Responds to one report query from a peer. The response is empty if the host does not recognise the query.
 pub(super) async fn respond_to_report_query(mut stream: PeerStream, host: &dyn SiteHost) {
     let mut query = Vec::new();
-    let mut reading = (&mut stream).take(QUERY_MAX);
-    if !matches!(timeout(STALL_TIMEOUT, reading.read_to_end(&mut query)).await, Ok(Ok(_))) {
+    let mut reading = (&mut stream).take(QUERY_MAX as u64 + 1);
+    if !matches!(timeout(STALL_TIMEOUT, reading.read_to_end(&mut query)).await, Ok(Ok(..=QUERY_MAX))) {
         return;
     }
     let text = match String::from_utf8(query) {

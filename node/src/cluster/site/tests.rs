@@ -59,7 +59,7 @@ impl SiteHost for RespondingHost {
     }
 
     fn report(&self, query: String) -> BoxFuture<'static, Option<String>> {
-        Box::pin(async move { (query == "how are you").then(|| "well".into()) })
+        Box::pin(async move { query.starts_with("how are you").then(|| "well".into()) })
     }
 }
 
@@ -75,7 +75,7 @@ impl Node {
     fn start(token: &Token, seeds: &[SocketAddr]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let address = free_address();
-        let profile = NodeProfile { name: "lab".into(), listen: address, copies_max: 0 };
+        let profile = NodeProfile { name: "lab".into(), zone: None, listen: address, copies_max: 0 };
         let site = Site::open(&identity(dir.path(), token), profile, &Clock::system());
         assert!(site.0.endpoint.is_some());
         let seeds = seeds.iter().map(SocketAddr::to_string).collect();
@@ -246,7 +246,9 @@ async fn peer_responds_only_to_known_report_queries() {
     wait_until_joined(&[&a, &b]).await;
     let ask = |query: &'static str| a.site.request_report(b.site.own_node_id(), query, TIMEOUT);
     assert_eq!(ask("how are you").await.as_deref(), Some(&b"well"[..]));
-    let too_long = "how are you".repeat(6);
+    let longest = "how are you".to_owned() + &"?".repeat(reports::QUERY_MAX - "how are you".len());
+    assert_eq!(a.site.request_report(b.site.own_node_id(), &longest, TIMEOUT).await.as_deref(), Some(&b"well"[..]));
+    let too_long = longest + "?";
     let too_long = a.site.request_report(b.site.own_node_id(), &too_long, TIMEOUT);
     assert_eq!((ask("who are you").await, ask("").await, too_long.await), (None, None, None));
     let nobody = a.site.request_report(a.site.own_node_id(), "how are you", TIMEOUT);
@@ -531,10 +533,10 @@ fn lease_is_granted_when_the_coordinator_is_frozen() {
     // While both nodes run, the second requester is directed to the lease holder.
     let _grant = b.run(async {
         wait_until_joined(&[&a, &b.node]).await;
-        let lease = with_timeout(b.node.site.request_lease(&held, None)).await;
+        let lease = with_timeout(b.node.site.request_lease(&held, None, Default::default())).await;
         assert!(matches!(lease, LeaseOutcome::Granted(_)), "{lease:?}");
         let site = a.site.clone();
-        let second = runtime.spawn(async move { site.request_lease(&held, None).await });
+        let second = runtime.spawn(async move { site.request_lease(&held, None, Default::default()).await });
         let second = with_timeout(second).await.unwrap();
         assert!(matches!(second, LeaseOutcome::Follow(peer) if peer == b.node.site.own_node_id()), "{second:?}");
         lease
@@ -542,10 +544,11 @@ fn lease_is_granted_when_the_coordinator_is_frozen() {
     // Node `b` is now frozen but still connected, and it is the coordinator for about half of the keys.
     runtime.block_on(async {
         for number in 2..34 {
-            let outcome = with_timeout(a.site.request_lease(&KeyHash([number; 16]), None)).await;
+            let outcome = with_timeout(a.site.request_lease(&KeyHash([number; 16]), None, Default::default())).await;
             assert!(matches!(outcome, LeaseOutcome::Granted(_)), "{outcome:?}");
         }
-        let outcome = with_timeout(a.site.request_lease(&held, Some(b.node.site.own_node_id()))).await;
+        let outcome =
+            with_timeout(a.site.request_lease(&held, Some(b.node.site.own_node_id()), Default::default())).await;
         assert!(matches!(outcome, LeaseOutcome::Granted(_)), "{outcome:?}");
         assert!(a.site.0.lock_state().lease_requests.is_empty());
     });

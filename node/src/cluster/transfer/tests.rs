@@ -56,7 +56,7 @@ fn valid_response(content: &[u8]) -> Vec<u8> {
 
 fn object_request(known: KnownContent, spans: &[Range<u64>]) -> ObjectRequest {
     let spans = spans.iter().map(|span| Span { start: span.start, end: span.end }).collect();
-    ObjectRequest { key: Key([2; 16]), known_content: known, want: RequestedPart::Content, spans }
+    ObjectRequest { key: Key([2; 16]), known_content: known, want: RequestedPart::Content, spans, delegation: None }
 }
 
 /// Returns both ends of a stream on which the peer has already sent `bytes`.

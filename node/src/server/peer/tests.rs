@@ -190,6 +190,7 @@ fn object_request(url: &str) -> ObjectRequest {
         known_content: KnownContent::Nothing,
         want: RequestedPart::Content,
         spans: Vec::new(),
+        delegation: None,
     }
 }
 
@@ -444,6 +445,7 @@ async fn transfers_over_the_total_or_per_peer_limit_get_busy() {
             want: RequestedPart::Content,
             needs_group_list: true,
             spans: wire::BoundedVec::truncated([]),
+            delegation: Default::default(),
         };
         mine.write_all(&get.encode()).await.unwrap();
         let sends = async {
@@ -483,6 +485,7 @@ async fn silent_stalled_or_disconnected_peer_ends_the_transfer() {
         want: RequestedPart::Content,
         needs_group_list: true,
         spans: wire::BoundedVec::truncated([]),
+        delegation: Default::default(),
     };
     let request = get.encode();
     let (silent, theirs) = duplex(1024);
@@ -563,6 +566,7 @@ async fn corrupt_object_ends_the_stream_before_a_wrong_byte() {
         want: RequestedPart::Content,
         needs_group_list: false,
         spans: wire::BoundedVec::truncated([]),
+        delegation: Default::default(),
     };
     let read = async {
         mine.write_all(&get.encode()).await.unwrap();

@@ -1,0 +1,111 @@
+//! Selects the next source of a download: first the peers of this zone that probably have the content, then whatever a
+//! lease request leads to.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use imirror_protocol::transfer::Delegation;
+use imirror_protocol::{FetchPlan, Key, LeaseDetails, NodeId, Route, Source};
+
+use super::peers::FIRST_BYTE_TIMEOUT;
+use crate::cluster::site::{DownloadLease, LeaseOutcome, Site};
+use crate::content::KeyHash;
+
+/// Maximum number of lease requests for one fetch or gap.
+const LEASE_REQUESTS_MAX: usize = 4;
+
+/// A peer that probably has the content, is downloading it, or will download it on request.
+pub(super) struct PeerCandidate {
+    pub(super) peer: NodeId,
+    /// The key under which the peer has the content.
+    pub(super) name: KeyHash,
+    /// Timeout for the peer's first message.
+    pub(super) timeout: Duration,
+    /// Whether this node should cache its own copy.
+    pub(super) keep: bool,
+    /// The lease that this node holds while it reads from the peer.
+    pub(super) lease: Option<DownloadLease>,
+    /// Set if the peer should download the content on this node's behalf.
+    pub(super) delegation: Option<Delegation>,
+}
+
+impl PeerCandidate {
+    /// Creates a candidate for a peer that the coordinator has named.
+    pub(super) fn named(peer: NodeId, name: KeyHash) -> Self {
+        Self { peer, name, timeout: FIRST_BYTE_TIMEOUT, keep: true, lease: None, delegation: None }
+    }
+}
+
+/// Selects sources in order: known peers, then peers that a lease request leads to, then upstream.
+pub(super) struct SourceSelector {
+    key: KeyHash,
+    details: LeaseDetails,
+    pub(super) candidates: VecDeque<PeerCandidate>,
+    pub(super) lease_requests_left: usize,
+    /// The route that led to the last result of `next_source`, if any.
+    pub(super) route: Option<Route>,
+}
+
+impl SourceSelector {
+    pub(super) fn new(key: KeyHash, candidates: VecDeque<PeerCandidate>, details: LeaseDetails) -> Self {
+        Self { key, details, candidates, lease_requests_left: LEASE_REQUESTS_MAX, route: None }
+    }
+
+    /// Returns the next peer to try. `Err` means that upstream is next, and carries the download lease if one was
+    /// granted. `broken` is the peer that failed last. Drop the previous candidate first, because that ends its lease.
+    pub(super) async fn next_source(
+        &mut self,
+        site: &Site,
+        broken: Option<NodeId>,
+    ) -> Result<PeerCandidate, Option<DownloadLease>> {
+        self.route = None;
+        if let Some(candidate) = self.candidates.pop_front() {
+            return Ok(candidate);
+        }
+        self.lease_requests_left = self.lease_requests_left.checked_sub(1).ok_or(None)?;
+        match site.request_lease(&self.key, broken, self.details).await {
+            LeaseOutcome::Granted(lease) => Err(Some(lease)),
+            LeaseOutcome::Follow(peer) => Ok(PeerCandidate::named(peer, self.key)),
+            LeaseOutcome::Routed(lease, route) => {
+                self.route = Some(route);
+                match route.peer(Key(self.key.0)) {
+                    Some((peer, key)) => {
+                        Ok(PeerCandidate { lease: Some(lease), ..PeerCandidate::named(peer, KeyHash(key.0)) })
+                    }
+                    None => Err(Some(lease)),
+                }
+            }
+        }
+    }
+}
+
+/// Returns the peers of this zone that probably have the content under any of these keys, best first.
+pub(super) fn near_candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
+    peer_candidates(site, names, |plan| plan.sources)
+}
+
+/// Like [`near_candidates`], for the peers of other zones.
+pub(super) fn far_candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
+    peer_candidates(site, names, |plan| plan.far_sources)
+}
+
+/// Like [`near_candidates`], for the peers of all zones. This is for requests that cannot go upstream.
+pub(super) fn all_candidates(site: &Site, names: impl IntoIterator<Item = KeyHash>) -> VecDeque<PeerCandidate> {
+    peer_candidates(site, names, |plan| plan.into_all_sources().collect())
+}
+
+fn peer_candidates(
+    site: &Site,
+    names: impl IntoIterator<Item = KeyHash>,
+    sources_of: fn(FetchPlan) -> Vec<Source>,
+) -> VecDeque<PeerCandidate> {
+    let of_name = |name| {
+        let plan = site.plan_fetch(&name);
+        let keep = plan.keep;
+        sources_of(plan).into_iter().map(move |source| {
+            let timeout = source.hedge_after.max(FIRST_BYTE_TIMEOUT);
+            PeerCandidate { timeout, keep, ..PeerCandidate::named(source.peer, name) }
+        })
+    };
+    names.into_iter().flat_map(of_name).collect()
+}

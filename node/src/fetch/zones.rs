@@ -1,0 +1,229 @@
+//! Fetches through another zone, and downloads on behalf of one.
+//!
+//! A zone behind a thin link delegates its downloads to its parent zone, so that both zones get the content while it
+//! crosses the link once. A zone whose uplink has failed takes a detour through any zone that has an uplink of its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use http::StatusCode;
+use imirror_protocol::transfer::Delegation;
+use imirror_protocol::wire::BoundedBytes;
+use imirror_protocol::{Key, LeaseDetails, NodeId, Route};
+
+use super::response::MirrorResults;
+use super::selector::{PeerCandidate, far_candidates};
+use super::{Download, FetchOutcome, FetchRequest, Fetcher, LocalContent};
+use crate::cluster::description::{ObjectMetadata, decode, encode};
+use crate::content::{KeyHash, Url};
+use crate::family::{Class, classify};
+use crate::fault::Fault;
+use crate::repository::{ExpectedChecksum, ResolvedUrl, root};
+use crate::store::Head;
+use crate::telemetry::reasons::SOURCE_TARGET;
+
+/// If upstream has not responded within this time, another zone is tried in parallel.
+const DETOUR_AFTER: Duration = Duration::from_secs(5);
+
+impl FetchRequest {
+    /// Returns the key under which a node that does not know the digest requests this package.
+    pub(super) fn alias(&self) -> Option<KeyHash> {
+        let by_url = self.url.key_hash();
+        let is_needed = self.expected.class == Class::Package && by_url != self.key;
+        // If the URL contains the digest, every node knows it.
+        (is_needed && classify(&self.url).digest.is_none()).then_some(by_url)
+    }
+
+    pub(super) fn lease_details(&self) -> LeaseDetails {
+        // Another node would not apply this node's rate limit for prefetching.
+        let is_urgent = self.prefetch.is_none();
+        LeaseDetails {
+            alias: self.alias().map(|alias| Key(alias.0)),
+            size: self.expected.size().filter(|_| is_urgent),
+            can_delegate: is_urgent && self.can_be_delegated(),
+        }
+    }
+
+    /// Returns whether any node would get the same content for this request, without needing a revalidation.
+    fn can_be_delegated(&self) -> bool {
+        let is_fixed = self.expected.digest().is_some() || !(self.expected.may_change() || self.force_revalidate);
+        is_fixed
+            && self.expected.class.is_repository_content()
+            && !self.has_credentials()
+            && root::locate_top_level(&self.url).is_none()
+    }
+
+    /// Describes this request for a node of another zone. See [`Delegation::is_direct`].
+    pub(super) fn to_delegation(&self, is_direct: bool) -> Option<Delegation> {
+        let head = Head { status: StatusCode::OK, headers: self.headers.clone() };
+        Some(Delegation {
+            description: encode(&self.url, &head, self.expected.class, self.expected.digest())?,
+            source: BoundedBytes::truncated(self.sources.first()?.as_str().as_bytes()),
+            size: self.expected.size(),
+            is_direct,
+        })
+    }
+}
+
+impl Fetcher {
+    /// Returns the content for `key` to serve a node of another zone, and downloads it if necessary.
+    ///
+    /// # Errors
+    /// Fails if the cached object cannot be read.
+    pub async fn delegated_content(&self, key: &KeyHash, delegation: &Delegation) -> Result<LocalContent, Fault> {
+        let Some(fetch) = self.parse_delegation(key, delegation) else { return Ok(LocalContent::Nothing) };
+        let services = self.services();
+        let mut entry = services.find_stored(&fetch.url, &fetch.expected).await;
+        if entry.is_none() {
+            let (fetched, _) = match services.downloads.join(key) {
+                Some(download) => (FetchOutcome::Downloading(download), true),
+                None if delegation.is_direct => self.fetch_from_own_sources(&fetch).await,
+                None => self.fetch(fetch.clone()).await,
+            };
+            if let FetchOutcome::Downloading(download) = fetched {
+                return Ok(LocalContent::Partial(Box::new(download.reader())));
+            }
+            entry = services.find_stored(&fetch.url, &fetch.expected).await;
+        }
+        let Some(entry) = entry else { return Ok(LocalContent::Nothing) };
+        let blob = services.store.open_blob(&entry).await?;
+        Ok(LocalContent::Stored(entry, blob))
+    }
+
+    /// Builds the fetch that a delegation describes. Returns `None` if it is invalid or does not lead to `key`.
+    fn parse_delegation(&self, key: &KeyHash, delegation: &Delegation) -> Option<FetchRequest> {
+        let ObjectMetadata { url, head, class, digest } = decode(key, &delegation.description)?;
+        let source = Url::parse(std::str::from_utf8(&delegation.source).ok()?).ok()?;
+        let mut expected = classify(&url).expected_content();
+        expected.class = class;
+        if let Some(digest) = digest {
+            expected = expected.with_checksum(&ExpectedChecksum { digest, size: delegation.size });
+        }
+        // Without a digest, only this node's own configuration can establish that `source` is a mirror of `url`.
+        let resolved = self.services().options.repos.resolve(&source);
+        if resolved.key != url && expected.digest().is_none() {
+            return None;
+        }
+        let resolved = ResolvedUrl { key: url, sources: resolved.sources };
+        let fetch = FetchRequest { headers: head.headers, ..FetchRequest::new(resolved, expected) };
+        (fetch.key == *key && fetch.can_be_delegated()).then_some(fetch)
+    }
+
+    /// Like [`Self::fetch_from_mirrors`], but turns to another zone if upstream is unreachable or silent.
+    pub(super) fn fetch_with_detour<'a>(
+        &'a self,
+        fetch: &'a FetchRequest,
+        results: &'a mut MirrorResults,
+    ) -> BoxFuture<'a, FetchOutcome> {
+        let services = self.services();
+        let has_alternative = fetch.cached.is_none() && fetch.prefetch.is_none() && services.site.has_far_zones();
+        if !has_alternative || services.options.keyring_for(&fetch.url).is_some() {
+            return self.fetch_from_mirrors(fetch, results);
+        }
+        async move {
+            let is_down = fetch.sources.iter().all(|source| services.upstreams.outage_fault(source).is_some());
+            let has_failed = tokio::sync::Notify::new();
+            let detour = async {
+                let _ = tokio::time::timeout(if is_down { Duration::ZERO } else { DETOUR_AFTER }, has_failed.notified()).await;
+                self.fetch_from_other_zone(fetch).await
+            };
+            let mut detour = std::pin::pin!(detour.fuse());
+            let mut is_detour_over = false;
+            let mut upstream = self.fetch_from_mirrors(fetch, results);
+            let download = loop {
+                tokio::select! {
+                    fetched = &mut upstream => {
+                        if is_detour_over || !matches!(&fetched, FetchOutcome::Failed(fault) if fault.is_unreachable()) {
+                            return fetched;
+                        }
+                        has_failed.notify_one();
+                        match detour.as_mut().await {
+                            Some(download) => break download,
+                            None => return fetched,
+                        }
+                    }
+                    download = &mut detour => match download {
+                        Some(download) => break download,
+                        None => is_detour_over = true,
+                    },
+                }
+            };
+            drop(upstream);
+            download.adopt_lease(results.lease.download_lease.take());
+            FetchOutcome::Downloading(download)
+        }
+        .boxed()
+    }
+
+    async fn fetch_from_other_zone(&self, fetch: &FetchRequest) -> Option<Arc<Download>> {
+        let site = &self.services().site;
+        let delegate = site.detour_for(&fetch.key).filter(|_| fetch.can_be_delegated());
+        let delegate = delegate.map(|peer| PeerCandidate {
+            delegation: fetch.to_delegation(true),
+            ..PeerCandidate::named(peer, fetch.key)
+        });
+        for candidate in far_candidates(site, fetch.keys()).into_iter().chain(delegate) {
+            let peer = candidate.peer;
+            if let Some(download) = self.download_from_candidate(fetch, candidate).await {
+                self.log_source(
+                    fetch,
+                    format_args!("read from {}, because upstream did not respond", self.describe_peer(peer)),
+                );
+                return Some(download);
+            }
+        }
+        None
+    }
+
+    /// Records why `peer`, or else upstream, was chosen. `route` is the route that led there, if any.
+    pub(super) fn log_choice(&self, fetch: &FetchRequest, route: Option<Route>, peer: Option<NodeId>) {
+        let Some(route) = route else {
+            return match peer {
+                Some(peer) => self.log_source(
+                    fetch,
+                    format_args!("read from {}, which had the file or was downloading it", self.describe_peer(peer)),
+                ),
+                None if self.services().site.is_alone() => {}
+                None => {
+                    self.log_source(fetch, format_args!("fetched from upstream, because no other node had the file"))
+                }
+            };
+        };
+        let megabits = |bytes_per_second: u64| bytes_per_second.div_ceil(125_000);
+        let reason = match route {
+            Route::FarHolder { peer, .. } => {
+                format!("read from {}, because no node in this zone had the file", self.describe_peer(peer))
+            }
+            Route::RunningDownload { peer, .. } => {
+                format!("read from {}, which was already downloading the file", self.describe_peer(peer))
+            }
+            Route::Parent(peer) => {
+                format!("fetched through {}, because that zone has the faster uplink", self.describe_peer(peer))
+            }
+            Route::FasterUpstream { upstream_rate, link_rate } => format!(
+                "fetched from upstream at up to {} Mbit/s, because the link to the zone that had the file carries only {} Mbit/s",
+                megabits(upstream_rate),
+                megabits(link_rate)
+            ),
+            Route::MeasureUpstream => {
+                "fetched from upstream although another zone had the file, to measure this zone's uplink".into()
+            }
+        };
+        self.log_source(fetch, format_args!("{reason}"));
+    }
+
+    /// Records why a source was chosen, for `imirror why`.
+    fn log_source(&self, fetch: &FetchRequest, reason: std::fmt::Arguments<'_>) {
+        tracing::debug!(target: SOURCE_TARGET, url = %fetch.url, "{} {reason}", self.services().options.name);
+    }
+
+    fn describe_peer(&self, peer: NodeId) -> String {
+        let site = &self.services().site;
+        match site.node_details(peer) {
+            details if details.is_near => format!("{} in the same zone", site.name_of(peer)),
+            details => format!("{} in zone {}", site.name_of(peer), details.zone),
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Queries sock_diag(7) for the state of the TCP connections on a local port, without touching the sockets themselves.
+
+use std::io;
+use std::time::Duration;
+
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
+
+use super::{ATTRIBUTE_HEADER_LEN, HEADER_LEN, RESPONSE_MAX, split_record};
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+/// The attribute that holds `tcp_info`.
+const INET_DIAG_INFO: u16 = 2;
+const TCP_ESTABLISHED: u32 = 1;
+
+/// The sizes of `inet_diag_req_v2` and `inet_diag_msg`, in bytes.
+const REQUEST: usize = 56;
+const SOCKET_MESSAGE: usize = 72;
+
+/// The sending side of one established connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TcpSender {
+    /// Identifies the socket until the machine restarts.
+    pub cookie: u64,
+    /// The remote IPv6 address, or the IPv4 address followed by zeros.
+    pub remote: [u8; 16],
+    pub bytes_acknowledged: u64,
+    /// Whether the socket holds data that it has not been able to send yet.
+    pub has_unsent_data: bool,
+    /// The total time for which the receiver's window has held the sender back.
+    pub limited_by_receiver: Duration,
+}
+
+/// Returns the established connections on the local `port`. Returns an empty list if the kernel does not support the
+/// query. Blocks for a time that grows with the number of sockets on the machine.
+pub fn tcp_senders(port: u16) -> Vec<TcpSender> {
+    [libc::AF_INET, libc::AF_INET6]
+        .into_iter()
+        .flat_map(|family| dump_sockets(family as u8, port).unwrap_or_default())
+        .collect()
+}
+
+fn dump_sockets(family: u8, port: u16) -> io::Result<Vec<TcpSender>> {
+    let mut request = [0; HEADER_LEN + REQUEST];
+    request[..4].copy_from_slice(&((HEADER_LEN + REQUEST) as u32).to_ne_bytes());
+    request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request[6..8].copy_from_slice(&((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
+    request[HEADER_LEN..HEADER_LEN + 3].copy_from_slice(&[family, libc::IPPROTO_TCP as u8, 1 << (INET_DIAG_INFO - 1)]);
+    request[HEADER_LEN + 4..HEADER_LEN + 8].copy_from_slice(&(1u32 << TCP_ESTABLISHED).to_ne_bytes());
+    request[HEADER_LEN + 8..HEADER_LEN + 10].copy_from_slice(&port.to_be_bytes());
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
+    send(&socket, &request, SendFlags::empty())?;
+    let (mut response, mut senders) = (vec![0; RESPONSE_MAX], Vec::new());
+    loop {
+        let (length, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
+        let mut messages = &response[..length];
+        while let Some((message, rest)) =
+            split_record(messages, HEADER_LEN, |head| field(head, 0).map_or(0, u32::from_ne_bytes))
+        {
+            if field(message, 4).map(u16::from_ne_bytes) != Some(SOCK_DIAG_BY_FAMILY) {
+                return Ok(senders);
+            }
+            senders.extend(parse_sender(&message[HEADER_LEN..]));
+            messages = rest;
+        }
+    }
+}
+
+/// Parses an `inet_diag_msg` with its attributes. The offsets are those of `linux/inet_diag.h` and `linux/tcp.h`.
+fn parse_sender(message: &[u8]) -> Option<TcpSender> {
+    let mut attributes = message.get(SOCKET_MESSAGE..)?;
+    let info = loop {
+        let (attribute, rest) =
+            split_record(attributes, ATTRIBUTE_HEADER_LEN, |head| field(head, 0).map_or(0, u16::from_ne_bytes).into())?;
+        if u16::from_ne_bytes(field(attribute, 2)?) == INET_DIAG_INFO {
+            break &attribute[ATTRIBUTE_HEADER_LEN..];
+        }
+        attributes = rest;
+    };
+    Some(TcpSender {
+        cookie: u64::from_ne_bytes(field(message, 44)?),
+        remote: field(message, 24)?,
+        bytes_acknowledged: u64::from_ne_bytes(field(info, 120)?),
+        has_unsent_data: u32::from_ne_bytes(field(info, 144)?) > 0,
+        limited_by_receiver: Duration::from_micros(u64::from_ne_bytes(field(info, 176)?)),
+    })
+}
+
+fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn connection_whose_receiver_does_not_read_has_unsent_data() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let _client = TcpStream::connect(address).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        server.set_nonblocking(true).unwrap();
+        while server.write(&[0; 64 * 1024]).is_ok() {}
+        let [sender] = tcp_senders(address.port())[..] else { panic!("expected exactly one connection") };
+        assert_eq!(sender.remote[..4], [127, 0, 0, 1]);
+        assert!(sender.has_unsent_data && sender.bytes_acknowledged > 0, "{sender:?}");
+    }
+}

@@ -1,0 +1,230 @@
+//! Feeds measurements into [`crate::zones::Zones`], exchanges zone reports with the peers, and answers queries about
+//! zones.
+
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::SocketAddr;
+use core::time::Duration;
+
+use super::peers::Peers;
+use super::{Cluster, RECHECK_INTERVAL};
+use crate::identity::{Key, NodeId};
+use crate::message::{Measurement, Message, ZoneReport};
+use crate::output::Output;
+use crate::time::Instant;
+use crate::zones::{Path, Zones, is_outdated};
+
+/// The minimum interval between two zone reports of this node. Each report goes to all peers.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The view is recomputed at this interval in seconds even if nothing has changed, because rates expire.
+const REFRESH_INTERVAL: u64 = 60;
+/// No node can detect a failure faster than this, so a peer that was heard within this time has not been found dead.
+const JUST_HEARD: Duration = Duration::from_secs(1);
+
+/// A node's zone and capacity, as this node sees them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeDetails {
+    /// The node's ID.
+    pub node: NodeId,
+    /// The name of the node's zone: the configured name, or else the first node name in that zone. It is never empty.
+    pub zone: String,
+    /// Whether the node is in this node's zone.
+    pub is_near: bool,
+    /// The rate at which the node can serve clients, in Mbit/s. It is at least 1.
+    pub weight: u32,
+    /// The speed of the node's network interface in Mbit/s, if the interface reports one.
+    pub interface_speed: Option<u32>,
+    /// The best measured rate from upstream into the node's zone, in bytes per second.
+    pub upstream_rate: Option<u64>,
+    /// The best measured rate from the node's zone to this node's zone, in bytes per second. `None` for a near node.
+    pub link_rate: Option<u64>,
+    /// Whether this node's zone downloads through the node's zone.
+    pub is_parent: bool,
+    /// The node's software version. Versions without zones do not report it.
+    pub version: Option<String>,
+    /// The addresses at which the node serves clients, best first.
+    pub client_addresses: Vec<SocketAddr>,
+}
+
+impl Cluster {
+    /// Returns the details of this node or of a peer.
+    pub fn node_details(&self, node: NodeId) -> NodeDetails {
+        let own = (node == self.own).then(|| self.own_zone_report());
+        let (report, is_near) = (own.as_ref().or_else(|| self.zones.report(node)), !self.zones.is_far(node));
+        let zone = match report.filter(|report| !report.zone.is_empty()) {
+            Some(report) if !is_near || report.is_configured => report.zone.to_string(),
+            _ if is_near => self.zones.view.name.clone(),
+            _ => self.name_of(node).map_or_else(|| node.to_string(), String::from),
+        };
+        let profile = if node == self.own { Some(self.own_profile()) } else { self.profiles.get(&node).cloned() };
+        NodeDetails {
+            node,
+            zone,
+            is_near,
+            weight: self.zones.weight(node, report.map(|report| report.weight)),
+            interface_speed: report.and_then(|report| report.interface_speed),
+            upstream_rate: self.zones.upstream_rate(node),
+            link_rate: self.zones.link_rate(node),
+            is_parent: self.zones.is_in_parent_zone(node),
+            version: report.map(|report| report.version.to_string()),
+            client_addresses: profile.unwrap_or_default().client_addresses(),
+        }
+    }
+
+    /// Returns the details of the nodes that can serve clients, including this one, ordered by ID.
+    pub fn serving_nodes(&self) -> Vec<NodeDetails> {
+        self.nodes_for_clients().into_iter().map(|(_, node, _)| self.node_details(node)).collect()
+    }
+
+    /// Returns whether the site has more than one zone.
+    pub fn has_far_zones(&self) -> bool {
+        self.zones.view.has_far_zones()
+    }
+
+    /// Returns whether `peer` is in another zone.
+    pub fn is_far(&self, peer: NodeId) -> bool {
+        self.zones.is_far(peer)
+    }
+
+    /// Returns the time that a response from `peer` may take. No timeout for that peer should be shorter. It is zero
+    /// for a responsive peer on the same LAN.
+    pub fn response_time(&self, peer: NodeId) -> Duration {
+        self.membership.response_times().of(peer)
+    }
+
+    /// Returns the highest [`Self::response_time`] of all peers.
+    pub fn longest_response_time(&self) -> Duration {
+        self.membership.response_times().longest()
+    }
+
+    /// Returns a node of another zone that can download `key` if upstream is unreachable from this node.
+    pub fn detour_for(&self, key: Key) -> Option<NodeId> {
+        self.zones.detour(key)
+    }
+
+    /// Returns whether downloads from upstream cross a link to another zone that is busy, in which case background
+    /// downloads should wait.
+    pub fn is_link_to_upstream_busy(&self) -> bool {
+        self.zones.is_link_to_upstream_busy()
+    }
+
+    pub(super) fn record_path(&mut self, peer: NodeId, path: Path) {
+        if self.zones.record_path(self.now, peer, path) {
+            self.schedule_zone_refresh();
+        }
+        self.update_response_time(peer);
+    }
+
+    pub(super) fn handle_zone_report(&mut self, from: NodeId, report: ZoneReport) {
+        self.zones.record_report(self.now, from, report);
+        self.update_response_time(from);
+        self.schedule_zone_refresh();
+    }
+
+    pub(super) fn record_download(&mut self, source: Option<NodeId>, bytes: u64, took: Duration) {
+        if source.is_some_and(|peer| !self.is_far(peer)) {
+            return;
+        }
+        if let (Some(measurement), Some(peer)) = (self.zones.record_download(self.now, source, bytes, took), source) {
+            self.share_measurement(peer, measurement);
+        }
+        self.schedule_zone_refresh();
+    }
+
+    pub(super) fn record_probe(&mut self, peer: NodeId, took: Duration) {
+        let measurement = self.zones.evaluate_probe(peer, took);
+        self.record_measurement(peer, measurement);
+        self.share_measurement(peer, measurement);
+    }
+
+    /// Records a measurement of the link to `peer` that this node or a neighbour has made.
+    pub(super) fn record_measurement(&mut self, peer: NodeId, measurement: Measurement) {
+        for moved in self.zones.record_measurement(self.now, peer, measurement) {
+            self.update_response_time(moved);
+        }
+        self.schedule_zone_refresh();
+    }
+
+    /// Sends a measurement to the nodes that use the same link: a rate to the zone, and a probe to the subnet.
+    fn share_measurement(&mut self, peer: NodeId, measurement: Measurement) {
+        let zones = &self.zones;
+        let uses_link = |node: &NodeId| match measurement {
+            Measurement::Rate(_) => true,
+            Measurement::Probe { .. } => zones.path(*node).is_some_and(|path| path.is_on_link),
+        };
+        for neighbour in zones.view.coordinators.iter().copied().filter(uses_link).filter(|node| *node != self.own) {
+            self.out.send(neighbour, Message::Measured(peer, measurement));
+        }
+    }
+
+    fn update_response_time(&mut self, peer: NodeId) {
+        if let Some(path) = self.zones.path(peer).filter(|_| self.peers.is_connected(peer)) {
+            self.membership.response_times_mut().record(peer, path.round_trip, self.zones.is_far(peer));
+        }
+    }
+
+    /// Schedules a refresh of the view. Changes are batched, because a refresh visits all peers.
+    pub(super) fn schedule_zone_refresh(&mut self) {
+        self.zones_due_at = self.zones_due_at.or(Some(self.now.max(self.zones_refreshed_at + RECHECK_INTERVAL)));
+    }
+
+    /// Brings the view up to date if anything has changed.
+    pub(super) fn refresh_zones(&mut self) {
+        if self.zones_due_at.take().is_none() {
+            return;
+        }
+        self.zones_refreshed_at = self.now;
+        let (own, own_name, profiles) = (self.own, self.own_profile().name, &self.profiles);
+        let name_of = |node| {
+            let name = if node == own { Some(&own_name) } else { profiles.get(&node).map(|profile| &profile.name) };
+            name.map(|name| &**name).filter(|name| !name.is_empty())
+        };
+        let coordinators_before = core::mem::take(&mut self.zones.view.coordinators);
+        let before = (self.zones.view.zone_count(), self.zones.view.parent.clone());
+        self.zones.refresh(self.now, &self.coordinators, name_of);
+        let (zones, parent) = (self.zones.view.zone_count(), self.zones.view.parent.clone());
+        if (zones, &parent) != (before.0, &before.1) {
+            self.out.push(Output::ZonesChanged { zones, own: self.zones.view.name.clone(), parent });
+        }
+        if self.zones.view.coordinators != coordinators_before {
+            self.zone_leases.coordinators_changed(self.now);
+        }
+        self.publish_and_probe();
+    }
+
+    /// Runs the housekeeping of zones, once per second.
+    pub(super) fn maintain_zones(&mut self) {
+        if self.ticks.is_multiple_of(REFRESH_INTERVAL) {
+            self.schedule_zone_refresh();
+        }
+        self.publish_and_probe();
+    }
+
+    fn publish_and_probe(&mut self) {
+        let (now, report) = (self.now, self.own_zone_report());
+        if now >= self.zone_report_at && is_outdated(&self.zone_report, &report) {
+            (self.zone_report, self.zone_report_at) = (report, now + REPORT_INTERVAL);
+            self.schedule_zone_refresh();
+            for peer in self.peers.greeted_peers() {
+                self.out.send(peer, Message::Zone(self.zone_report.clone()));
+            }
+        }
+        let random = &mut self.random;
+        if let Some(peer) = self.zones.start_probe(now, |candidates| random.pick(candidates, 1).pop()) {
+            self.out.push(Output::Probe(peer));
+        }
+    }
+
+    fn own_zone_report(&self) -> ZoneReport {
+        self.zones.own_report(self.now, &self.config.software_version)
+    }
+}
+
+/// Returns whether to accept a report from `witness` that `node` is down without checking it. A node behind a congested
+/// or broken link loses contact with whole zones that are healthy.
+pub(super) fn is_credible_witness(peers: &Peers, zones: &Zones, now: Instant, witness: NodeId, node: NodeId) -> bool {
+    let Some(peer) = peers.get(node).filter(|_| witness != node) else { return true };
+    let zone = |node| zones.report(node).filter(|_| zones.is_far(node)).map(|report| &report.zone);
+    let is_close = !zones.is_far(witness) || zone(witness).is_some_and(|name| Some(name) == zone(node));
+    is_close && now.since(peer.heard_at) >= JUST_HEARD
+}

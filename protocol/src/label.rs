@@ -1,0 +1,55 @@
+//! Short text from another node that is safe to display.
+
+use alloc::string::String;
+use core::ops::Deref;
+
+use serde::{Deserialize, Serialize};
+
+use crate::message::NODE_NAME_MAX;
+use crate::wire::BoundedBytes;
+
+/// Text of at most [`NODE_NAME_MAX`] bytes without control characters, because it is shown in terminals and in the web
+/// UI. It is encoded as a byte string.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "BoundedBytes<NODE_NAME_MAX>", into = "BoundedBytes<NODE_NAME_MAX>")]
+pub struct Label(String);
+
+impl Label {
+    /// Creates a label from untrusted bytes. Removes control characters and truncates the rest.
+    pub fn sanitised(bytes: &[u8]) -> Self {
+        let mut clean = String::new();
+        for letter in String::from_utf8_lossy(bytes).chars().filter(|letter| !letter.is_control()) {
+            if clean.len() + letter.len_utf8() > NODE_NAME_MAX {
+                break;
+            }
+            clean.push(letter);
+        }
+        Self(clean)
+    }
+}
+
+impl Deref for Label {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<&str> for Label {
+    fn from(text: &str) -> Self {
+        Self::sanitised(text.as_bytes())
+    }
+}
+
+impl From<BoundedBytes<NODE_NAME_MAX>> for Label {
+    fn from(bytes: BoundedBytes<NODE_NAME_MAX>) -> Self {
+        Self::sanitised(&bytes)
+    }
+}
+
+impl From<Label> for BoundedBytes<NODE_NAME_MAX> {
+    fn from(label: Label) -> Self {
+        Self::truncated(label.as_bytes())
+    }
+}

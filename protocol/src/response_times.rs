@@ -1,0 +1,51 @@
+//! How long to wait for each peer. Every timeout that depends on a peer is at least that peer's response time, so a
+//! long or congested link is not mistaken for a failure.
+
+use alloc::collections::BTreeMap;
+use core::time::Duration;
+
+use crate::identity::NodeId;
+
+/// The number of round trips that a response may take.
+const ROUND_TRIPS: u32 = 4;
+/// The minimum for a peer in another zone. The queue of a thin link fills faster than the smoothed round trip follows.
+const FAR_MIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
+/// No timeout is shorter than this, so shorter response times are not recorded.
+const NEGLIGIBLE: Duration = Duration::from_millis(50);
+
+/// The response times of the peers that need more time than a peer on a LAN.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ResponseTimes(BTreeMap<NodeId, Duration>);
+
+impl ResponseTimes {
+    /// The response times of a site in which all peers respond quickly.
+    #[cfg(test)]
+    pub(crate) fn lan() -> &'static Self {
+        static LAN: ResponseTimes = ResponseTimes(BTreeMap::new());
+        &LAN
+    }
+
+    /// Records the smoothed round-trip time to `peer`.
+    pub(crate) fn record(&mut self, peer: NodeId, round_trip: Duration, is_far: bool) {
+        let least = if is_far { FAR_MIN } else { Duration::ZERO };
+        match round_trip.saturating_mul(ROUND_TRIPS).clamp(least, RESPONSE_TIME_MAX) {
+            time if time > NEGLIGIBLE => self.0.insert(peer, time),
+            _ => self.0.remove(&peer),
+        };
+    }
+
+    pub(crate) fn forget(&mut self, peer: NodeId) {
+        self.0.remove(&peer);
+    }
+
+    /// Returns the time that a response from `peer` may take, or zero if the usual timeouts are sufficient.
+    pub(crate) fn of(&self, peer: NodeId) -> Duration {
+        self.0.get(&peer).copied().unwrap_or_default()
+    }
+
+    /// Returns the response time of the slowest peer.
+    pub(crate) fn longest(&self) -> Duration {
+        self.0.values().copied().max().unwrap_or_default()
+    }
+}

@@ -1,0 +1,306 @@
+//! Divides the site into zones: groups of nodes with a fast network between them, such as the nodes of one building.
+//!
+//! Each node decides for itself which peers are near, that is, in its own zone. Nodes need not agree, because a
+//! disagreement costs only an additional copy. Each node tells its peers the name of its zone, which lets them group
+//! the far nodes and keep one rate for each link.
+
+use alloc::borrow::Cow;
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+use core::time::Duration;
+
+use crate::identity::NodeId;
+use crate::message::{Measurement, ZoneReport};
+use crate::time::Instant;
+
+mod probes;
+mod rates;
+mod route;
+mod view;
+mod weight;
+
+pub use probes::{PROBE_BYTES, PROBE_TIMEOUT};
+pub use route::{LeaseDetails, Route};
+
+use probes::{Probes, Subnet};
+use rates::{BestRate, RateMeter};
+use view::{Zone, ZoneView};
+use weight::Capacity;
+
+/// A peer in another subnet is far if its least round trip is at least this long.
+const ROUTED_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
+/// The same limit for a peer in this node's subnet, which can span buildings too. It allows for wireless nodes.
+const ON_LINK_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
+/// The first round trips of a connection include the handshake's CPU time, so a peer in this node's subnet stays near
+/// for at least this long.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// A link is busy if its queue adds at least this much to the round trip, and at least a quarter.
+const QUEUE_DELAY_MIN: Duration = Duration::from_millis(3);
+/// No node has less than the zone's highest weight divided by this, so an underestimated node still gets enough clients
+/// to correct the estimate.
+const WEIGHT_RATIO_MAX: u32 = 16;
+
+/// The transport's measurements of the path to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Path {
+    /// The smoothed round-trip time.
+    pub round_trip: Duration,
+    /// The least round-trip time on the current connection.
+    pub least_round_trip: Duration,
+    /// Whether the peer's address is in a subnet to which this node is directly connected.
+    pub is_on_link: bool,
+}
+
+/// This node's knowledge of zones, links and rates.
+#[derive(Debug)]
+pub(crate) struct Zones {
+    own: NodeId,
+    /// The configured name of this node's zone.
+    configured: Option<String>,
+    peers: BTreeMap<NodeId, Peer>,
+    probes: Probes,
+    upstream: BestRate,
+    upstream_meter: RateMeter,
+    /// The downloads from each far zone, by the zone's name.
+    link_meters: BTreeMap<String, RateMeter>,
+    /// The earliest time at which a download may go upstream only to measure the rate.
+    measure_at: Instant,
+    pub(crate) capacity: Capacity,
+    /// The summary as of the last call of `refresh`.
+    pub(crate) view: ZoneView,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Peer {
+    connected_at: Instant,
+    subnet: Option<Subnet>,
+    path: Option<Path>,
+    /// `None` for a node of a version without zones.
+    report: Option<ZoneReport>,
+    is_far: bool,
+    /// The rate from this peer's zone to this node's zone, as measured with this peer.
+    rate: BestRate,
+}
+
+impl Peer {
+    fn zone_name(&self, node: NodeId) -> Cow<'_, str> {
+        match self.report.as_ref().filter(|report| !report.zone.is_empty()) {
+            Some(report) => Cow::Borrowed(&report.zone),
+            None => Cow::Owned(node.to_string()),
+        }
+    }
+
+    fn configured_zone(&self) -> Option<&str> {
+        self.report.as_ref().filter(|report| report.is_configured && !report.zone.is_empty()).map(|it| &*it.zone)
+    }
+
+    /// Returns the peer's subnet if only a probe can tell whether the peer is near.
+    fn subnet_to_probe(&self, own_zone: Option<&str>) -> Option<Subnet> {
+        let is_decided_by_name = own_zone.is_some() && self.configured_zone().is_some();
+        let is_close = self.path.is_some_and(|path| !path.is_on_link && path.least_round_trip < ROUTED_ROUND_TRIP_MAX);
+        self.subnet.filter(|_| is_close && !is_decided_by_name)
+    }
+
+    /// Updates `is_far`, and returns whether it has changed.
+    fn classify(&mut self, now: Instant, own_zone: Option<&str>, probes: &Probes) -> bool {
+        let is_far = match (own_zone.zip(self.configured_zone()), self.path) {
+            (Some((ours, theirs)), _) => ours != theirs,
+            (None, None) => false,
+            (None, Some(path)) if path.is_on_link => {
+                path.least_round_trip >= ON_LINK_ROUND_TRIP_MAX && now.since(self.connected_at) >= SETTLING_TIME
+            }
+            (None, Some(path)) => {
+                path.least_round_trip >= ROUTED_ROUND_TRIP_MAX || self.subnet.is_some_and(|it| probes.is_thin(it))
+            }
+        };
+        core::mem::replace(&mut self.is_far, is_far) != is_far
+    }
+}
+
+impl Zones {
+    pub(crate) fn new(own: NodeId, configured: Option<String>) -> Self {
+        Self {
+            own,
+            configured,
+            peers: BTreeMap::new(),
+            probes: Probes::default(),
+            upstream: BestRate::default(),
+            upstream_meter: RateMeter::default(),
+            link_meters: BTreeMap::new(),
+            measure_at: Instant::default(),
+            capacity: Capacity::default(),
+            view: ZoneView::default(),
+        }
+    }
+
+    pub(crate) fn connected(&mut self, now: Instant, node: NodeId, address: Option<IpAddr>) {
+        let peer = self.peers.entry(node).or_default();
+        (peer.connected_at, peer.subnet) = (now, address.map(Subnet::from));
+    }
+
+    /// Drops the peer's report, because the peer may return with another version. Its rate is kept.
+    pub(crate) fn disconnected(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.report = None;
+        }
+    }
+
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+    }
+
+    /// Records the path to a peer. Returns whether the peer has changed between near and far.
+    pub(crate) fn record_path(&mut self, now: Instant, node: NodeId, path: Path) -> bool {
+        let Some(peer) = self.peers.get_mut(&node) else { return false };
+        peer.path = Some(path);
+        peer.classify(now, self.configured.as_deref(), &self.probes)
+    }
+
+    pub(crate) fn record_report(&mut self, now: Instant, node: NodeId, report: ZoneReport) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.report = Some(report);
+            peer.classify(now, self.configured.as_deref(), &self.probes);
+        }
+    }
+
+    /// Records a completed download from `source`, or from upstream. Returns a new rate of the link to `source`, if the
+    /// neighbours should learn of it.
+    pub(crate) fn record_download(
+        &mut self,
+        now: Instant,
+        source: Option<NodeId>,
+        bytes: u64,
+        took: Duration,
+    ) -> Option<Measurement> {
+        let Some(node) = source else {
+            self.upstream.record(now, self.upstream_meter.record(now, bytes, took)?);
+            return None;
+        };
+        let known = self.link_rate(node).unwrap_or(0);
+        let peer = self.peers.get_mut(&node).filter(|peer| peer.is_far)?;
+        let rate = self.link_meters.entry(peer.zone_name(node).into_owned()).or_default().record(now, bytes, took)?;
+        peer.rate.record(now, rate);
+        (rate > known && rates::differ(rate, known)).then_some(Measurement::Rate(rate))
+    }
+
+    /// Returns the result of a probe of `node` that took `took`.
+    pub(crate) fn evaluate_probe(&self, node: NodeId, took: Duration) -> Measurement {
+        let round_trip = self.path(node).map_or(Duration::ZERO, |path| path.least_round_trip);
+        Measurement::Probe { is_fast: probes::is_fast(took, round_trip) }
+    }
+
+    /// Records a measurement of the link to `node` that this node or a neighbour has made. Returns the peers that have
+    /// changed between near and far.
+    pub(crate) fn record_measurement(&mut self, now: Instant, node: NodeId, measurement: Measurement) -> Vec<NodeId> {
+        let Some(peer) = self.peers.get_mut(&node) else { return Vec::new() };
+        match (measurement, peer.subnet) {
+            (Measurement::Rate(rate), _) => peer.rate.record(now, rate),
+            (Measurement::Probe { is_fast }, Some(subnet)) => self.probes.record(now, subnet, is_fast),
+            (Measurement::Probe { .. }, None) => {}
+        }
+        let (own_zone, probes) = (self.configured.as_deref(), &self.probes);
+        self.peers.iter_mut().filter_map(|(node, peer)| peer.classify(now, own_zone, probes).then_some(*node)).collect()
+    }
+
+    /// Returns a peer to probe now. `choose` picks one of the candidates.
+    pub(crate) fn start_probe(
+        &mut self,
+        now: Instant,
+        choose: impl FnOnce(&[NodeId]) -> Option<NodeId>,
+    ) -> Option<NodeId> {
+        let is_due = |peer: &Peer| {
+            let subnet = peer.subnet_to_probe(self.configured.as_deref());
+            peer.report.is_some() && subnet.is_some_and(|subnet| self.probes.is_due(now, subnet))
+        };
+        let candidates: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(id, _)| *id).collect();
+        if candidates.is_empty() {
+            return None;
+        }
+        self.probes.started(now);
+        choose(&candidates)
+    }
+
+    /// Returns this node's current report.
+    pub(crate) fn own_report(&self, now: Instant, version: &str) -> ZoneReport {
+        ZoneReport {
+            zone: self.view.name.as_str().into(),
+            is_configured: self.configured.is_some(),
+            has_parent: self.view.has_parent(),
+            weight: self.capacity.weight(now),
+            interface_speed: self.capacity.interface_speed,
+            upstream_rate: self.upstream.get(now),
+            version: version.into(),
+        }
+    }
+
+    pub(crate) fn report(&self, node: NodeId) -> Option<&ZoneReport> {
+        self.peers.get(&node)?.report.as_ref()
+    }
+
+    pub(crate) fn path(&self, node: NodeId) -> Option<Path> {
+        self.peers.get(&node)?.path
+    }
+
+    pub(crate) fn is_far(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_far)
+    }
+
+    pub(crate) fn is_in_parent_zone(&self, node: NodeId) -> bool {
+        let peer = self.peers.get(&node).filter(|peer| peer.is_far);
+        peer.is_some_and(|peer| self.view.parent.as_deref() == Some(&*peer.zone_name(node)))
+    }
+
+    /// Returns the best rate from the zone of `node` to this zone, if that is another zone.
+    pub(crate) fn link_rate(&self, node: NodeId) -> Option<u64> {
+        self.far_zone(node)?.link_rate
+    }
+
+    /// Returns the best rate from upstream into the zone of `node`.
+    pub(crate) fn upstream_rate(&self, node: NodeId) -> Option<u64> {
+        self.zone_of(node)?.upstream_rate
+    }
+
+    /// Returns the weight that clients should use for `node`, given the weight that it has reported. A node that
+    /// reports none counts as much as the strongest node of its zone.
+    pub(crate) fn weight(&self, node: NodeId, reported: Option<u32>) -> u32 {
+        let highest = self.zone_of(node).map_or(0, |zone| zone.weight_max);
+        reported.unwrap_or(highest).max(highest / WEIGHT_RATIO_MAX).max(1)
+    }
+
+    /// Returns whether this zone's downloads from upstream cross a link to another zone that is busy. While its own
+    /// rate from upstream is unknown, a zone assumes that it is behind every zone whose rate is known.
+    pub(crate) fn is_link_to_upstream_busy(&self) -> bool {
+        let is_queued = |node: NodeId| {
+            self.path(node).is_some_and(|path| {
+                path.round_trip.saturating_sub(path.least_round_trip) >= QUEUE_DELAY_MIN.max(path.least_round_trip / 4)
+            })
+        };
+        let is_busy =
+            |zone: &Zone| 2 * zone.members.iter().filter(|(node, _)| is_queued(*node)).count() >= zone.members.len();
+        match self.view.own.upstream_rate {
+            Some(_) => self.parent().is_some_and(is_busy),
+            None => self.view.far.values().filter(|zone| zone.upstream_rate.is_some() && !zone.has_parent).any(is_busy),
+        }
+    }
+
+    fn parent(&self) -> Option<&Zone> {
+        self.view.far.get(self.view.parent.as_ref()?)
+    }
+
+    fn zone_of(&self, node: NodeId) -> Option<&Zone> {
+        if self.is_far(node) { self.far_zone(node) } else { Some(&self.view.own) }
+    }
+
+    fn far_zone(&self, node: NodeId) -> Option<&Zone> {
+        self.view.far.get(&*self.peers.get(&node).filter(|peer| peer.is_far)?.zone_name(node))
+    }
+}
+
+/// Returns whether the peers that have the report `sent` should receive `current`.
+pub(crate) fn is_outdated(sent: &ZoneReport, current: &ZoneReport) -> bool {
+    let numbers = |report: &ZoneReport| [u64::from(report.weight), report.upstream_rate.unwrap_or(0)];
+    let has_moved = numbers(sent).into_iter().zip(numbers(current)).any(|(before, now)| rates::differ(before, now));
+    has_moved || *sent != ZoneReport { weight: sent.weight, upstream_rate: sent.upstream_rate, ..current.clone() }
+}

@@ -1,0 +1,106 @@
+//! Measures transfer rates from completed downloads. All rates are in bytes per second.
+
+use alloc::collections::VecDeque;
+use core::time::Duration;
+
+use crate::time::Instant;
+
+/// A measurement needs this many bytes. Smaller transfers show the latency of a link rather than its rate.
+pub(super) const SAMPLE_BYTES: u64 = 1 << 20;
+/// A rate is remembered for one to two periods of this length.
+const PERIOD: Duration = Duration::from_secs(12 * 3600);
+/// The number of recent downloads that can contribute to one measurement.
+const DOWNLOADS_MAX: usize = 32;
+
+/// The best rate of the last day. A slow server or competing traffic lowers single measurements, but not the best one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BestRate {
+    /// The best rates of the period `period` and of the one before it, or zero if there was no measurement.
+    rates: [u64; 2],
+    period: u64,
+}
+
+impl BestRate {
+    pub(super) fn record(&mut self, now: Instant, rate: u64) {
+        let [current, previous] = self.rates_at(now);
+        *self = Self { rates: [current.max(rate), previous], period: period_of(now) };
+    }
+
+    pub(super) fn get(&self, now: Instant) -> Option<u64> {
+        self.rates_at(now).into_iter().max().filter(|rate| *rate > 0)
+    }
+
+    fn rates_at(&self, now: Instant) -> [u64; 2] {
+        match period_of(now).saturating_sub(self.period) {
+            0 => self.rates,
+            1 => [0, self.rates[0]],
+            _ => [0, 0],
+        }
+    }
+}
+
+fn period_of(now: Instant) -> u64 {
+    now.since(Instant::default()).as_secs() / PERIOD.as_secs()
+}
+
+/// Adds up the downloads that shared one link.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RateMeter {
+    /// The start and the size of each recent download, in order of completion.
+    downloads: VecDeque<(Instant, u64)>,
+}
+
+impl RateMeter {
+    /// Records a download that has just ended. Returns the highest rate over any interval that ends now and contains
+    /// enough data. Only downloads that lie entirely within an interval count, so the rate is never overestimated.
+    pub(super) fn record(&mut self, now: Instant, bytes: u64, took: Duration) -> Option<u64> {
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        if self.downloads.len() == DOWNLOADS_MAX {
+            self.downloads.pop_front();
+        }
+        self.downloads.push_back((Instant::from_micros(now.as_micros().saturating_sub(micros)), bytes));
+        let rate_since = |since: Instant| {
+            let within = self.downloads.iter().filter(|(start, _)| *start >= since);
+            let bytes: u128 = within.map(|(_, bytes)| u128::from(*bytes)).sum();
+            let rate = (bytes * 1_000_000).checked_div(now.since(since).as_micros())?;
+            u64::try_from(rate).ok().filter(|_| bytes >= u128::from(SAMPLE_BYTES))
+        };
+        // An interval that starts before this download would include idle time, unless the downloads overlap.
+        let gap_max = took.saturating_mul(2).max(Duration::from_secs(1));
+        let starts = self.downloads.iter().map(|(start, _)| *start).filter(|start| now.since(*start) <= gap_max);
+        starts.filter_map(rate_since).max()
+    }
+}
+
+/// Returns whether two rates differ by more than a quarter, which is enough to tell other nodes about.
+pub(super) fn differ(one: u64, other: u64) -> bool {
+    one.abs_diff(other) > one.min(other) / 4
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn at(seconds: u64) -> Instant {
+        Instant::from_micros(seconds * 1_000_000)
+    }
+
+    #[test]
+    fn concurrent_downloads_are_added_and_small_ones_measure_nothing() {
+        let mut meter = RateMeter::default();
+        assert_eq!(meter.record(at(11), 500_000, SECOND), None);
+        assert_eq!(meter.record(at(12), 1_500_000, 2 * SECOND), Some(1_000_000));
+        assert_eq!(meter.record(at(500), 500_000, SECOND), None, "the link was idle in between");
+        assert_eq!(meter.record(at(900), u64::MAX, Duration::ZERO), None);
+    }
+
+    #[test]
+    fn best_rate_outlasts_slower_measurements_and_expires_within_a_day() {
+        let mut best = BestRate::default();
+        best.record(at(10), 800);
+        best.record(at(13 * 3600), 100);
+        assert_eq!([23, 25, 37].map(|hours| best.get(at(hours * 3600))), [Some(800), Some(100), None]);
+    }
+}

@@ -1,0 +1,148 @@
+//! Summarises the peers by zone, and finds the parent zone.
+
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::{Peer, Zones};
+use crate::identity::NodeId;
+use crate::time::Instant;
+
+/// Revalidations are shared with zones up to this round trip away. A longer one would delay every metadata request.
+const REVALIDATION_ROUND_TRIP_MAX: Duration = Duration::from_millis(25);
+
+/// The zones as this node sees them. It covers only the nodes that can be coordinators.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ZoneView {
+    /// The name of this node's zone.
+    pub(crate) name: String,
+    pub(super) own: Zone,
+    pub(super) far: BTreeMap<String, Zone>,
+    /// The name of the zone through which this zone downloads.
+    pub(crate) parent: Option<String>,
+    /// The nodes of this zone that can grant its leases.
+    pub(crate) coordinators: Vec<NodeId>,
+    /// The nodes that coordinate this node's revalidations.
+    pub(crate) revalidation_coordinators: Vec<NodeId>,
+    /// Whether this zone has a node of a version without zones.
+    pub(super) has_legacy_neighbour: bool,
+}
+
+/// The summary of one zone. Rates are in bytes per second.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Zone {
+    /// Each member, and whether its version supports zones.
+    pub(super) members: Vec<(NodeId, bool)>,
+    /// The best rate from upstream into the zone.
+    pub(super) upstream_rate: Option<u64>,
+    /// The best rate from the zone to this node's zone.
+    pub(super) link_rate: Option<u64>,
+    pub(super) round_trip: Option<Duration>,
+    pub(super) has_parent: bool,
+    pub(super) weight_max: u32,
+}
+
+impl Zone {
+    fn add(&mut self, now: Instant, node: NodeId, peer: &Peer) {
+        self.members.push((node, peer.report.is_some()));
+        self.link_rate = self.link_rate.max(peer.rate.get(now));
+        self.round_trip = self.round_trip.into_iter().chain(peer.path.map(|path| path.least_round_trip)).min();
+        if let Some(report) = &peer.report {
+            self.upstream_rate = self.upstream_rate.max(report.upstream_rate);
+            self.has_parent |= report.has_parent;
+            self.weight_max = self.weight_max.max(report.weight);
+        }
+    }
+
+    /// Returns the members that can download on behalf of another zone.
+    pub(super) fn delegates(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().filter(|(_, supports_zones)| *supports_zones).map(|(node, _)| *node)
+    }
+
+    /// Returns whether a zone with this rate from upstream should read content that this zone has. That saves uplink
+    /// traffic, so it may take up to three times as long. An unknown link is tried, which measures it.
+    pub(super) fn is_worth_reading(&self, upstream_rate: Option<u64>) -> bool {
+        upstream_rate.zip(self.link_rate).is_none_or(|(upstream, link)| upstream / 3 <= link)
+    }
+
+    /// Returns whether a zone with this rate from upstream should download through this zone. That is the case if this
+    /// zone has a clearly better uplink, and the link to it is about as fast as a direct download. The direct download
+    /// then probably uses the same link. Rates rise from each zone to its parent, so parents cannot form a loop.
+    fn can_be_parent(&self, upstream_rate: u64) -> bool {
+        self.upstream_rate.is_some_and(|theirs| theirs / 3 >= upstream_rate / 2 && theirs > upstream_rate)
+            && self.link_rate.is_none_or(|link| upstream_rate / 2 <= link)
+    }
+}
+
+impl ZoneView {
+    pub(crate) fn has_far_zones(&self) -> bool {
+        !self.far.is_empty()
+    }
+
+    pub(crate) fn zone_count(&self) -> usize {
+        self.far.len() + 1
+    }
+
+    pub(crate) const fn has_parent(&self) -> bool {
+        self.parent.is_some()
+    }
+
+    /// Returns whether a download from upstream also needs the site's lease, because a node that does not use this
+    /// zone's lease could share it. A zone with a parent sends its requests to that parent instead.
+    pub(crate) fn needs_site_lease(&self) -> bool {
+        self.has_legacy_neighbour
+            || self.far.values().any(|zone| !zone.has_parent && zone.is_worth_reading(self.own.upstream_rate))
+    }
+}
+
+impl Zones {
+    /// Recomputes the view. `coordinators` are the nodes that can be coordinators, and `name_of` returns the display
+    /// name of any node, including this one.
+    pub(crate) fn refresh<'a>(
+        &mut self,
+        now: Instant,
+        coordinators: &[NodeId],
+        name_of: impl Fn(NodeId) -> Option<&'a str>,
+    ) {
+        let own =
+            Zone { upstream_rate: self.upstream.get(now), weight_max: self.capacity.weight(now), ..Zone::default() };
+        let mut view = ZoneView { own, ..ZoneView::default() };
+        for node in coordinators.iter().copied() {
+            match self.peers.get(&node) {
+                Some(peer) if peer.is_far => {
+                    view.far.entry(peer.zone_name(node).into_owned()).or_default().add(now, node, peer);
+                }
+                Some(peer) => view.own.add(now, node, peer),
+                None => view.own.members.push((node, node == self.own)),
+            }
+        }
+        view.name = self.name_zone(&view.own, name_of);
+        view.coordinators = view.own.delegates().collect();
+        view.has_legacy_neighbour = view.coordinators.len() < view.own.members.len();
+        let upstream_rate = view.own.upstream_rate;
+        let parents = view.far.iter().filter(|(_, zone)| upstream_rate.is_some_and(|rate| zone.can_be_parent(rate)));
+        view.parent = parents.min_by_key(|(_, zone)| zone.round_trip).map(|(name, _)| name.clone());
+        let is_close =
+            |zone: &&Zone| zone.is_worth_reading(upstream_rate) && zone.round_trip <= Some(REVALIDATION_ROUND_TRIP_MAX);
+        let close = view.far.values().filter(is_close).chain([&view.own]);
+        view.revalidation_coordinators = close.flat_map(|zone| &zone.members).map(|(node, _)| *node).collect();
+        self.link_meters.retain(|name, _| view.far.contains_key(name));
+        self.probes.expire(now);
+        self.view = view;
+    }
+
+    /// Returns the configured name of this node's zone, or else one that a neighbour has configured, or else the first
+    /// node name in the zone.
+    fn name_zone<'a>(&self, zone: &Zone, name_of: impl Fn(NodeId) -> Option<&'a str>) -> String {
+        let nodes = || zone.members.iter().map(|(node, _)| *node).chain([self.own]);
+        let configured = || nodes().filter_map(|node| self.peers.get(&node)?.configured_zone()).min();
+        match self.configured.as_deref().or_else(configured) {
+            Some(name) => name.into(),
+            None => match nodes().filter_map(name_of).min() {
+                Some(name) => name.into(),
+                None => nodes().min().unwrap_or(self.own).to_string(),
+            },
+        }
+    }
+}

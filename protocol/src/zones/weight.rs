@@ -1,0 +1,56 @@
+//! Estimates how much a node can send to its clients. Clients choose among the nodes of a zone by this weight.
+
+use super::rates::BestRate;
+use crate::time::Instant;
+
+/// The assumed speed of an interface that reports none, such as a virtual or wireless one, in Mbit/s.
+const UNKNOWN_SPEED: u32 = 1000;
+/// With data waiting for this many clients at once, the bottleneck is more likely the node's link than theirs.
+const WAITING_CLIENTS_MIN: usize = 3;
+
+/// The speed of this node's interface, and the rates that the node has reached.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Capacity {
+    /// In Mbit/s.
+    pub(crate) interface_speed: Option<u32>,
+    sent: BestRate,
+    sent_while_saturated: BestRate,
+}
+
+impl Capacity {
+    /// Records the rate at which the node sent to clients during the last interval, and the number of clients for which
+    /// the network held data back throughout that interval.
+    pub(crate) fn record(&mut self, now: Instant, bytes_per_second: u64, waiting_clients: usize) {
+        self.sent.record(now, bytes_per_second);
+        if waiting_clients >= WAITING_CLIENTS_MIN {
+            self.sent_while_saturated.record(now, bytes_per_second);
+        }
+    }
+
+    /// Returns the weight in Mbit/s: the interface speed, unless the node has been saturated and has never reached half
+    /// of that speed.
+    pub(crate) fn weight(&self, now: Instant) -> u32 {
+        let speed = self.interface_speed.unwrap_or(UNKNOWN_SPEED);
+        let reached = self.sent_while_saturated.get(now).and(self.sent.get(now));
+        let reached = reached.and_then(|rate| u32::try_from(rate / 125_000).ok());
+        reached.filter(|reached| *reached < speed / 2).unwrap_or(speed).max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weight_drops_only_after_saturation_and_recovers_with_a_faster_transfer() {
+        let (mut capacity, now) = (Capacity::default(), Instant::default());
+        let mut weight_after = |bytes_per_second, waiting_clients| {
+            capacity.record(now, bytes_per_second, waiting_clients);
+            capacity.weight(now)
+        };
+        assert_eq!(weight_after(2_500_000, 1), 1000, "one slow client says nothing about the node");
+        assert_eq!(weight_after(2_400_000, 4), 20);
+        assert_eq!(weight_after(25_000_000, 0), 200);
+        assert_eq!(weight_after(117_000_000, 9), 1000);
+    }
+}

@@ -1,0 +1,89 @@
+//! A site in many buildings, each of which reaches the main building and upstream through a thin link.
+
+use std::time::Duration;
+
+use imirror_protocol::Key;
+
+use super::{MB, Outcome, ScenarioRun, TIME_LIMIT, key};
+use crate::NetworkModel;
+use crate::checks::{members_agree, safety_violations};
+use crate::world::{MILLI, World};
+use crate::zones::{MAIN, ZoneLink};
+
+const ZONES_MAX: usize = 20;
+/// The number of nodes in each zone whose clients request an object.
+const REQUESTERS_MAX: usize = 5;
+const SIZE: u64 = 3 * MB;
+
+/// Divides the nodes into up to 20 zones. Each object must come from upstream once and cross each thin link once, in
+/// whichever order the zones request it, and also while half of the links are congested. No node may be declared dead.
+pub fn zones(nodes: usize, seed: u64) -> Outcome {
+    let mut run = ScenarioRun::new("zones", nodes, seed, NetworkModel::default());
+    let count = (nodes / 3).clamp(2, ZONES_MAX);
+    let members = |zone: usize| (zone..nodes).step_by(count);
+    for zone in 1..count {
+        run.world.add_zone(ZoneLink::THIN, members(zone));
+    }
+    run.start_all();
+    run.expect("membership", Duration::from_secs(30), members_agree);
+    let requesters = |zone: usize| members(zone).take(REQUESTERS_MAX);
+    let (main, annexes): (Vec<usize>, Vec<usize>) =
+        (requesters(MAIN).collect(), (1..count).flat_map(requesters).collect());
+
+    // Each zone learns its rate from upstream with its first download.
+    download(&mut run, [(MAIN, key(0))]);
+    download(&mut run, (1..count).map(|zone| (zone, key(zone as u64))));
+    run.world.run(Duration::from_secs(2));
+
+    let all = [main.clone(), annexes.clone()].concat();
+    let objects = [100, 101, 102, 103].map(key);
+    for (object, turns) in objects.into_iter().zip([[&main, &annexes], [&annexes, &main]]) {
+        turns.into_iter().for_each(|nodes| download(&mut run, nodes.iter().map(|node| (*node, object))));
+    }
+    download(&mut run, all.iter().map(|node| (*node, objects[2])));
+
+    // The round trip jumps to 600 ms, and the nodes' estimates follow only after two seconds.
+    (1..count).step_by(2).for_each(|zone| run.world.congest(zone, 300 * MILLI, 20_000));
+    run.world.run(Duration::from_secs(2));
+    run.world.report_paths();
+    download(&mut run, all.iter().map(|node| (*node, objects[3])));
+    run.world.run(Duration::from_secs(10));
+
+    let copies = |bytes: Option<u64>| bytes.unwrap_or(0) as f64 / SIZE as f64;
+    let data = &run.world.data;
+    let upstream = copies(objects.iter().filter_map(|object| data.upstream_bytes.get(object)).copied().max());
+    let crossings = data.link_bytes.iter().filter(|((object, _), _)| objects.contains(object));
+    let link = copies(crossings.map(|(_, bytes)| *bytes).max());
+    let limits = [
+        ("most copies from upstream", upstream, 1.0),
+        ("most copies over a thin link", link, 1.0),
+        ("false deaths", run.world.false_deaths as f64, 0.0),
+        ("nodes with a wrong view of the zones", wrong_views(&run.world) as f64, 0.0),
+    ];
+    for (name, value, limit) in limits {
+        run.record_measurement(name, value);
+        if value > limit {
+            run.outcome.wrongs.push(format!("{name}: {value}"));
+        }
+    }
+    run.outcome.wrongs.extend(safety_violations(&run.world));
+    run.outcome
+}
+
+/// Sends these requests at once, and waits until all are served.
+fn download(run: &mut ScenarioRun, requests: impl IntoIterator<Item = (usize, Key)>) {
+    for (node, object) in requests {
+        run.world.publish(object, SIZE);
+        run.world.request(node, object);
+    }
+    run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
+}
+
+/// Counts the nodes that take a near peer for a far one, or the reverse.
+fn wrong_views(world: &World) -> usize {
+    let is_wrong = |node: &&crate::world::Node| {
+        let Some(cluster) = &node.cluster else { return false };
+        world.nodes.iter().any(|peer| cluster.is_far(peer.id) != (peer.zone != node.zone))
+    };
+    world.nodes.iter().filter(is_wrong).count()
+}

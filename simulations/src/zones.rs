@@ -1,0 +1,120 @@
+//! The links between zones. Every zone has one link to the main zone, which has the site's uplink.
+//!
+//! Downloads share the rate of each link that they cross. Control messages get the link's latency, queueing delay and
+//! loss, but take none of its bandwidth.
+
+use std::time::Duration;
+
+use imirror_protocol::{Input, PROBE_BYTES, PROBE_TIMEOUT, Path};
+
+use crate::world::{MILLI, Micros, SECOND, World};
+
+/// The zone that has the site's uplink.
+pub const MAIN: usize = 0;
+
+/// The link between a zone and the main zone.
+#[derive(Clone, Copy, Debug)]
+pub struct ZoneLink {
+    /// The bandwidth in each direction, in bytes per second.
+    pub rate: u64,
+    /// The one-way latency.
+    pub latency: Micros,
+    /// The time that each packet waits in the link's queue.
+    pub queue: Micros,
+    /// The packet loss rate, in parts per million.
+    pub loss: u32,
+    /// The bandwidth of the zone's own uplink, if it has one. Otherwise the zone reaches upstream through the link.
+    pub uplink: Option<u64>,
+}
+
+impl ZoneLink {
+    /// A link of 16 Mbit/s with a round trip of 4 ms.
+    pub const THIN: Self = Self { rate: 2_000_000, latency: 2 * MILLI, queue: 0, loss: 0, uplink: None };
+    /// A VPN of 8 Mbit/s with a round trip of 30 ms, to a zone that has an uplink of 100 Mbit/s.
+    pub const VPN: Self = Self { rate: 1_000_000, latency: 15 * MILLI, uplink: Some(12_500_000), ..Self::THIN };
+}
+
+/// A part of the network whose bandwidth downloads share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Bottleneck {
+    Uplink(usize),
+    LinkInto(usize),
+    LinkOutOf(usize),
+}
+
+impl World {
+    /// Moves `nodes` into a new zone behind `link`, and returns the zone's number. Call this before the nodes start.
+    pub fn add_zone(&mut self, link: ZoneLink, nodes: impl IntoIterator<Item = usize>) -> usize {
+        let zone = self.links.len() + 1;
+        self.links.insert(zone, link);
+        nodes.into_iter().for_each(|node| self.nodes[node].zone = zone);
+        zone
+    }
+
+    /// Sets the queueing delay and the loss of a zone's link. The nodes' estimates of the round trip follow only with
+    /// the next call of [`Self::report_paths`].
+    pub fn congest(&mut self, zone: usize, queue: Micros, loss: u32) {
+        self.links.entry(zone).and_modify(|link| (link.queue, link.loss) = (queue, loss));
+    }
+
+    /// Tells every node the current round trips to all other nodes.
+    pub fn report_paths(&mut self) {
+        let running = self.running();
+        for node in &running {
+            let paths = running.iter().map(|peer| (self.nodes[*peer].id, self.path(*node, *peer))).collect();
+            self.handle_input(*node, Input::Paths(paths));
+        }
+    }
+
+    pub(crate) fn path(&self, from: usize, to: usize) -> Path {
+        let least: Micros =
+            self.network.latency.0 + self.links_between(from, to).map(|link| link.latency).sum::<Micros>();
+        Path {
+            round_trip: Duration::from_micros(2 * (self.network.latency.1 + self.link_delay(from, to))),
+            least_round_trip: Duration::from_micros(2 * least),
+            is_on_link: self.nodes[from].zone == self.nodes[to].zone,
+        }
+    }
+
+    /// Returns the one-way delay that the links between two nodes add.
+    pub(crate) fn link_delay(&self, from: usize, to: usize) -> Micros {
+        self.links_between(from, to).map(|link| link.latency + link.queue).sum()
+    }
+
+    pub(crate) fn link_loss(&self, from: usize, to: usize) -> u32 {
+        self.links_between(from, to).map(|link| link.loss).sum()
+    }
+
+    /// Carries out a probe of `peer`.
+    pub(crate) fn probe(&mut self, node: usize, peer: usize) {
+        let rate = self.links_between(node, peer).map(|link| link.rate).fold(self.network.line, u64::min);
+        let took = Duration::from_micros(PROBE_BYTES as u64 * SECOND / rate) + self.path(node, peer).round_trip;
+        self.handle_input(node, Input::Probed { peer: self.nodes[peer].id, took: took.min(PROBE_TIMEOUT) });
+    }
+
+    /// Returns the shared parts of the network on the way from `source`, or else from upstream, to `node`.
+    pub(crate) fn bottlenecks(&self, source: Option<usize>, node: usize) -> Vec<Bottleneck> {
+        let to = self.nodes[node].zone;
+        let has_uplink = self.links.get(&to).is_none_or(|link| link.uplink.is_some());
+        let from = source.map_or(if has_uplink { to } else { MAIN }, |source| self.nodes[source].zone);
+        let uplink = source.is_none().then_some(Bottleneck::Uplink(from));
+        let out_of = (from != to && from != MAIN).then_some(Bottleneck::LinkOutOf(from));
+        let into = (from != to && to != MAIN).then_some(Bottleneck::LinkInto(to));
+        [uplink, out_of, into].into_iter().flatten().collect()
+    }
+
+    /// Returns the bandwidth of `bottleneck`, in bytes per second.
+    pub(crate) fn rate_of(&self, bottleneck: Bottleneck) -> u64 {
+        match bottleneck {
+            Bottleneck::Uplink(zone) => {
+                self.links.get(&zone).and_then(|link| link.uplink).unwrap_or(self.network.uplink)
+            }
+            Bottleneck::LinkInto(zone) | Bottleneck::LinkOutOf(zone) => self.links[&zone].rate,
+        }
+    }
+
+    fn links_between(&self, from: usize, to: usize) -> impl Iterator<Item = &ZoneLink> {
+        let zones = [self.nodes[from].zone, self.nodes[to].zone];
+        zones.into_iter().filter(move |_| zones[0] != zones[1]).filter_map(|zone| self.links.get(&zone))
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests sites that span several buildings, and the traffic that nodes cause on the links between them.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use imirror_tests::content;
+use imirror_tests::netns::Lan;
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+
+use crate::clients::{apt_get, apt_update, deb_repository, run_command};
+use crate::lan_site::{RPM_PATH, TOKEN, live_node_count, start_node, start_origin};
+use crate::site::{open, start_site};
+
+const DEB_PATH: &str = "/pool/imirror-hello_1.0_all.deb";
+
+/// Moves the second and third host into a subnet of their own behind a link of 16 Mbit/s, and limits the uplink of the
+/// first host to 80 Mbit/s. The link adds no delay, so only a probe can reveal it.
+const ANNEX_SCRIPT: &str = "
+echo 1 > /proc/sys/net/ipv4/ip_forward
+ip link add br1 type bridge stp_state 0 forward_delay 0
+ip addr add 10.77.0.254/32 dev br1
+ip link set br1 up
+ip route add 10.77.0.2/31 dev br1
+ip link set p2 master br1
+ip link set p3 master br1
+for host in 1/32 2/31 3/31; do
+  ip -n \"h${host%/*}\" addr flush dev eth0
+  ip -n \"h${host%/*}\" addr add \"10.77.0.$host\" dev eth0
+  ip -n \"h${host%/*}\" route replace default via 10.77.0.254 dev eth0 onlink
+done
+tc qdisc replace dev br0 root tbf rate 80mbit burst 16kb latency 50ms
+tc qdisc replace dev br1 root tbf rate 16mbit burst 16kb latency 50ms";
+
+/// Returns the bytes that have crossed the link to the annex in both directions.
+fn bytes_on_thin_link(lan: &Lan) -> u64 {
+    let shown: serde_json::Value = serde_json::from_str(&lan.shell("ip -json -stats link show dev br1", &[])).unwrap();
+    ["rx", "tx"].iter().map(|direction| shown[0]["stats64"][direction]["bytes"].as_u64().unwrap()).sum()
+}
+
+fn why(node: &Node, name: &str) -> String {
+    run_command(&mut node.command(&["why", name]))
+}
+
+fn start_nodes(lan: &Lan, settings: &[&str]) -> Vec<Node> {
+    let site: Vec<Node> =
+        settings.iter().enumerate().map(|(place, more)| start_node(lan, place, TOKEN, more)).collect();
+    site.iter().for_each(|node| node.wait_for(|| live_node_count(node) == settings.len()));
+    site
+}
+
+#[test]
+fn package_crosses_a_thin_link_once_although_the_annex_requests_it_first() {
+    let lan = Lan::new(3);
+    lan.shell(ANNEX_SCRIPT, &[]);
+    let (origin, dir) = (start_origin(&lan), tempfile::tempdir().unwrap());
+    let package = std::fs::read(deb_repository(dir.path())).unwrap();
+    origin.put_tree(&dir.path().join("repo"));
+    let site = start_nodes(&lan, &["[site]\nmdns = false\nseeds = [\"10.77.0.1:3142\"]\n"; 3]);
+    site.iter().for_each(|node| node.wait_for_log("the site has 2 zones"));
+
+    // Each zone measures its uplink with ordinary downloads.
+    let files = AtomicU64::new(0);
+    let download = |node: &Node| {
+        let path = format!("/Packages/warm{}-1-1.x86_64.rpm", files.fetch_add(1, Ordering::Relaxed));
+        origin.put(&path, Page::new(content(2, 1_500_000)));
+        assert!(node.get(&origin.url(&path)).complete);
+    };
+    download(&site[1]);
+    site[0].wait_for(|| {
+        download(&site[0]);
+        site[1..].iter().all(|node| node.log().contains("is in zone lab2 and downloads through zone lab1"))
+    });
+
+    let before = bytes_on_thin_link(&lan);
+    let install = |place: usize| {
+        let (proxy, home) = (format!("http://{}", site[place].address()), dir.path().join(format!("client{place}")));
+        assert!(lan.host(place).within(|| apt_get(&origin.url(""), &proxy, &home)) == package);
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| install(1));
+        install(2);
+    });
+    install(0);
+    let copies = (bytes_on_thin_link(&lan) - before) as f64 / package.len() as f64;
+    assert!((1.0..1.5).contains(&copies), "{copies} copies crossed the thin link");
+    assert_eq!(origin.sent(DEB_PATH), package.len());
+    let explained = why(&site[0], "imirror-hello");
+    assert!(explained.contains("fetched through lab1 in zone lab1"), "{explained}");
+}
+
+#[test]
+fn zone_without_an_uplink_downloads_through_another_zone() {
+    let lan = Lan::new(2);
+    lan.shell("ip -n h2 route add unreachable 10.77.0.254/32", &[]);
+    let origin = start_origin(&lan);
+    let site = start_nodes(&lan, &["[site]\nzone = \"main\"\n", "[site]\nzone = \"branch\"\n"]);
+    site[1].wait_for_log("the site has 2 zones; this node is in zone branch");
+    let body = content(1, 500_000);
+    origin.put(RPM_PATH, Page::new(body.clone()));
+    let url = origin.url(RPM_PATH);
+    assert!(site[1].get(&url).body == body && site[0].get(&url).body == body);
+    assert_eq!(origin.sent(RPM_PATH), body.len());
+    let explained = why(&site[1], &url);
+    assert!(explained.contains("read from lab1 in zone main, because upstream did not respond"), "{explained}");
+    assert_eq!(site[1].get(&origin.url("/Packages/missing-1-1.x86_64.rpm")).status, 504);
+}
+
+#[test]
+fn node_without_the_metadata_shares_the_download_of_a_node_that_has_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let package = std::fs::read(deb_repository(dir.path())).unwrap();
+    for [first, second] in [[0, 1], [1, 0]] {
+        let origin = Origin::start();
+        origin.put_tree(&dir.path().join("repo"));
+        origin.put(DEB_PATH, Page::new(package.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000)));
+        let site = start_site(2, &origin);
+        let proxy = format!("http://{}", site[0].address());
+        apt_update(&origin.url(""), &proxy, &dir.path().join(format!("client{first}")));
+        // The node lists the package once it has parsed the index, and then knows its digest.
+        site[0].wait_for(|| why(&site[0], "imirror-hello").contains("imirror-hello_1.0_all.deb"));
+        let clients = [first, second].map(|place| {
+            let mut client = open(&site[place], &origin.url(DEB_PATH));
+            assert!(client.read_head().is_some() && client.read(100_000) == package[..100_000]);
+            client
+        });
+        origin.release();
+        for mut client in clients {
+            assert!(client.read(package.len() - 100_000) == package[100_000..]);
+        }
+        assert_eq!(origin.requests(DEB_PATH).len(), 1, "node {first} came first");
+    }
+}
+
+#[test]
+fn rate_limit_for_copies_holds_on_the_wire() {
+    let lan = Lan::new(2);
+    let origin = start_origin(&lan);
+    let site = start_nodes(&lan, &["[replication]\nrate_limit = \"200KiB/s\"\n"; 2]);
+    origin.put(RPM_PATH, Page::new(content(1, 5_000_000)));
+    (0..30).for_each(|_| assert!(site[0].get(&origin.url(RPM_PATH)).complete));
+    // The receiver accepts data at the permitted rate. The sender must never be far ahead of it.
+    let counter = |node: &Node, name: &str| node.status()["traffic"][name].as_u64().unwrap();
+    site[1].wait_for(|| {
+        let (sent, accepted) = (counter(&site[0], "bytes_to_peers"), counter(&site[1], "bytes_from_peers"));
+        assert!(sent <= accepted + 200_000, "{sent} bytes were sent, but only {accepted} accepted");
+        assert!(accepted < 5_000_000, "the copy was not limited");
+        accepted > 300_000
+    });
+}
