@@ -1,1 +1,8 @@
-//! Tests.
+//! Tests of the whole proxy, against mock nodes and origins on the loopback interface.
+
+mod connections;
+mod delivery;
+mod images;
+mod mock;
+mod ostree;
+mod python;

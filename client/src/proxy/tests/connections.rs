@@ -1,0 +1,119 @@
+//! How the proxy is reached, and how it reaches origins.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Method;
+use hyper::service::service_fn;
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::TokioIo;
+use imirror_common::url::Url;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::mock::{MockServer, Reply, Tool, World, closed_port, send};
+use crate::proxy::adapters::Port;
+use crate::proxy::relay::{pass_through, relay};
+use crate::proxy::{Proxy, Settings, server, spawn};
+
+#[tokio::test]
+async fn browsers_and_other_methods_are_refused() {
+    let world = World::new().await;
+    let tool = world.proxy();
+    for (header, status) in [
+        (("host", "localhost:3143"), 200),
+        (("host", "[::1]:3143"), 200),
+        (("host", "rebound.example.org:3143"), 403),
+        (("origin", "https://example.org"), 403),
+        (("sec-fetch-site", "cross-site"), 403),
+    ] {
+        assert_eq!(tool.get("/-/health", &[header]).await.status, status, "{header:?}");
+    }
+    assert_eq!(send(tool.0.address(), Method::POST, "/v2/a/blobs/uploads/", &[], Bytes::new()).await.status, 405);
+}
+
+#[tokio::test]
+async fn tls_handshake_is_rejected_at_once() {
+    let world = World::new().await;
+    let tool = world.proxy();
+    let mut stream = TcpStream::connect(tool.0.address()).await.unwrap();
+    stream.write_all(b"\x16\x03\x01\x02\x00").await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+}
+
+#[tokio::test]
+async fn check_reports_whether_the_node_serves_a_public_path() {
+    let world = World::new().await;
+    world.node.serve(&world.cache_path("/repo/config"), [Reply::ok("")]);
+    let tool = world.proxy();
+    for (path, status) in [("/repo/config", 200), ("/missing/config", 502), ("/hV7sQ2pLx9KdTz4R/config", 502)] {
+        assert_eq!(tool.get(&format!("/-/check{}", world.cache_path(path)), &[]).await.status, status, "{path}");
+    }
+    assert_eq!(world.node.requests("config").len(), 2);
+}
+
+#[tokio::test]
+async fn origin_is_reached_through_the_machines_proxy_and_not_around_it() {
+    let (world, upstream) = (World::new().await, MockServer::start(None).await);
+    world.origin.serve("/simple/a/", [Reply::ok("page")]);
+    world.node.tunnel_to(world.origin.address);
+    let upstream_proxies = Matcher::builder().https(format!("http://user:password@{}", upstream.address)).build();
+    let tool = Tool::using(Settings { upstream_proxies, ..world.settings() });
+    let refused = tool.get(&world.cache_path("/simple/a/"), &[]).await;
+    assert_eq!((refused.status, world.origin.connections()), (307, 0));
+    assert!(!refused.header("imirror-error").contains("password"));
+    upstream.tunnel_to(world.origin.address);
+    tool.get(&world.cache_path("/simple/a/"), &[]).await.assert_delivers(b"page", "");
+    assert!(upstream.requests("")[1].headers().contains_key("proxy-authorization"));
+}
+
+#[tokio::test]
+async fn unreachable_origin_is_reached_through_the_nodes_tunnel() {
+    let (world, (_socket, unreachable)) = (World::new().await, closed_port());
+    world.origin.serve("/simple/a/", [Reply::ok("page")]);
+    world.node.tunnel_to(world.origin.address);
+    let tool = world.proxy();
+    for _ in 0..3 {
+        tool.get(&format!("/HTTPS///{unreachable}/simple/a/"), &[]).await.assert_delivers(b"page", "");
+    }
+    assert_eq!(world.origin.connections(), 1);
+}
+
+#[tokio::test]
+async fn relay_passes_method_credentials_and_bodies_through() {
+    let world = World::new().await;
+    world.origin.serve("/upload", [Reply::status(302).header("location", "/elsewhere")]);
+    let (proxy, url) = (Proxy::new(world.settings()), Url::parse(&world.origin_url("/upload")).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let service = service_fn(move |request| {
+        let (proxy, url) = (proxy.clone(), url.clone());
+        async move { Ok::<_, Infallible>(pass_through(relay(&proxy, request, &url).await.unwrap())) }
+    });
+    spawn(async move {
+        let stream = TokioIo::new(listener.accept().await.unwrap().0);
+        let _ = hyper::server::conn::http1::Builder::new().serve_connection(stream, service).await;
+    });
+    let upload = Bytes::from(vec![7; 1 << 20]);
+    let received = send(address, Method::PUT, "/", &[("authorization", "Bearer secret")], upload.clone()).await;
+    assert_eq!((received.status, received.header("location")), (302, "/elsewhere"));
+    assert_eq!(received.body, Some(Bytes::from("an error page")));
+    let request = &world.origin.requests("/upload")[0];
+    assert!(request.method() == Method::PUT && *request.body() == upload);
+    assert_eq!(request.headers()["authorization"], "Bearer secret");
+}
+
+#[tokio::test(start_paused = true)]
+async fn proxy_exits_when_idle_but_not_while_a_connection_is_open() {
+    let (world, idle_timeout) = (World::new().await, Duration::from_secs(1));
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let connection = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let serving = server::serve(Proxy::new(world.settings()), vec![(Port::Main, listener)], Some(idle_timeout));
+    let mut serving = std::pin::pin!(serving);
+    assert!(tokio::time::timeout(10 * idle_timeout, &mut serving).await.is_err());
+    drop(connection);
+    serving.await.unwrap();
+}

@@ -1,0 +1,317 @@
+//! A scriptable server that stands in for a node, an origin or an upstream proxy, and a proxy that is wired to them.
+
+use std::collections::{HashMap, VecDeque};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http::{HeaderMap, HeaderName, Method};
+use http_body_util::BodyExt;
+use hyper::service::service_fn;
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::TokioIo;
+use imirror_common::certificates::client_config;
+use imirror_common::digest::{Algorithm, Digest};
+use imirror_common::hashing::digest_of;
+use parking_lot::Mutex;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::{ClientConfig, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio_rustls::TlsAcceptor;
+
+use crate::nodes::Source;
+use crate::proxy::failure::Failure;
+use crate::proxy::response::{self, Response, full_body, streaming_body};
+use crate::proxy::{Request, Settings, TemporaryProxy, spawn};
+
+pub(super) fn sha256(bytes: &[u8]) -> Digest {
+    digest_of(Algorithm::Sha256, bytes).unwrap()
+}
+
+/// A response of a [`MockServer`].
+#[derive(Clone)]
+pub(super) struct Reply {
+    status: u16,
+    headers: Vec<(&'static str, String)>,
+    body: Bytes,
+    fault: Option<Fault>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fault {
+    /// Never sends the headers.
+    Silent,
+    /// Closes the connection after this many bytes of the body.
+    HangUpAfter(usize),
+    /// Sends nothing more after this many bytes of the body.
+    StallAfter(usize),
+    /// Repeats the body without end.
+    Endless,
+    /// Sends the whole body in response to a range request.
+    IgnoresRange,
+}
+
+impl Reply {
+    pub(super) fn ok(body: impl Into<Bytes>) -> Self {
+        Self { status: 200, headers: Vec::new(), body: body.into(), fault: None }
+    }
+
+    pub(super) fn status(status: u16) -> Self {
+        Self { status, ..Self::ok("an error page") }
+    }
+
+    pub(super) fn header(mut self, name: &'static str, value: impl ToString) -> Self {
+        self.headers.push((name, value.to_string()));
+        self
+    }
+
+    pub(super) fn with(self, fault: Fault) -> Self {
+        Self { fault: Some(fault), ..self }
+    }
+
+    /// Applies the request's `Range` header.
+    fn ranged(self, request: &HeaderMap) -> Self {
+        let range = request.get("range").and_then(|range| range.to_str().ok()?.strip_prefix("bytes=")?.split_once('-'));
+        let supports_ranges = self.status == 200 && !matches!(self.fault, Some(Fault::IgnoresRange));
+        let Some((start, end)) = range.filter(|_| supports_ranges) else { return self };
+        let (start, end, length) =
+            (start.parse().unwrap(), end.parse().unwrap_or(self.body.len() - 1), self.body.len());
+        Self { status: 206, body: self.body.slice(start..=end), ..self }
+            .header("content-range", format!("bytes {start}-{end}/{length}"))
+    }
+
+    async fn into_response(self) -> Response {
+        let start = |length: usize| stream::iter([Ok(self.body.slice(..length))]);
+        let mut response = http::Response::builder().status(self.status);
+        let body = match self.fault {
+            Some(Fault::Silent) => std::future::pending().await,
+            Some(Fault::HangUpAfter(length)) => streaming_body(start(length).chain(stream::once(async {
+                // Let hyper write what it has buffered.
+                tokio::task::yield_now().await;
+                Err(Failure::declined("hanging up"))
+            }))),
+            Some(Fault::StallAfter(length)) => streaming_body(start(length).chain(stream::pending())),
+            Some(Fault::Endless) => streaming_body(stream::repeat(Ok(self.body.clone()))),
+            Some(Fault::IgnoresRange) | None => full_body(self.body.clone()),
+        };
+        if !matches!(self.fault, Some(Fault::Endless)) {
+            response = response.header("content-length", self.body.len());
+        }
+        self.headers.iter().fold(response, |response, (name, value)| response.header(*name, value)).body(body).unwrap()
+    }
+}
+
+#[derive(Default)]
+struct MockState {
+    replies: HashMap<String, VecDeque<Reply>>,
+    requests: Vec<http::Request<Bytes>>,
+    connections: usize,
+    tunnel_target: Option<SocketAddr>,
+}
+
+/// A server on a loopback port. It responds with 404 to every path for which it has no reply.
+pub(super) struct MockServer {
+    pub(super) address: SocketAddr,
+    state: Arc<Mutex<MockState>>,
+}
+
+impl MockServer {
+    pub(super) async fn start(tls: Option<TlsAcceptor>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = Self { address: listener.local_addr().unwrap(), state: Arc::default() };
+        let state = server.state.clone();
+        spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let (state, tls) = (state.clone(), tls.clone());
+                state.lock().connections += 1;
+                stream.set_nodelay(true).unwrap();
+                spawn(async move {
+                    let Some(tls) = tls else { return serve_connection(stream, state).await };
+                    if let Ok(stream) = tls.accept(stream).await {
+                        serve_connection(stream, state).await;
+                    }
+                });
+            }
+        });
+        server
+    }
+
+    /// Sets the responses for `path`, in order. The last one is repeated.
+    pub(super) fn serve(&self, path: &str, replies: impl IntoIterator<Item = Reply>) {
+        self.state.lock().replies.insert(path.to_owned(), replies.into_iter().collect());
+    }
+
+    /// Accepts CONNECT requests, and connects each of them to `target`.
+    pub(super) fn tunnel_to(&self, target: SocketAddr) {
+        self.state.lock().tunnel_target = Some(target);
+    }
+
+    /// Returns the requests whose target contains `text`.
+    pub(super) fn requests(&self, text: &str) -> Vec<http::Request<Bytes>> {
+        self.state.lock().requests.iter().filter(|request| request.uri().to_string().contains(text)).cloned().collect()
+    }
+
+    pub(super) fn connections(&self) -> usize {
+        self.state.lock().connections
+    }
+}
+
+async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, state: Arc<Mutex<MockState>>) {
+    let service = service_fn(move |request| {
+        let state = state.clone();
+        async move { Ok::<_, Infallible>(respond(request, state).await) }
+    });
+    let _ = hyper::server::conn::http1::Builder::new()
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades()
+        .await;
+}
+
+async fn respond(mut request: Request, state: Arc<Mutex<MockState>>) -> Response {
+    let upgrade = hyper::upgrade::on(&mut request);
+    let (parts, body) = request.into_parts();
+    let request = http::Request::from_parts(parts, body.collect().await.unwrap().to_bytes());
+    let (reply, tunnel_target) = {
+        let mut state = state.lock();
+        state.requests.push(request.clone());
+        let replies = state.replies.get_mut(request.uri().path());
+        let reply =
+            replies.and_then(|replies| if replies.len() > 1 { replies.pop_front() } else { replies.front().cloned() });
+        (reply, state.tunnel_target.filter(|_| request.method() == Method::CONNECT))
+    };
+    let Some(target) = tunnel_target else {
+        return reply.unwrap_or(Reply::status(404)).ranged(request.headers()).into_response().await;
+    };
+    spawn(async move {
+        let (mut client, mut server) =
+            (TokioIo::new(upgrade.await.unwrap()), TcpStream::connect(target).await.unwrap());
+        let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+    });
+    response::empty(http::StatusCode::OK)
+}
+
+/// Returns both sides of TLS with a new certificate for 127.0.0.1.
+pub(super) fn new_certificate() -> (TlsAcceptor, Arc<ClientConfig>) {
+    let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let (chain, key) =
+        (vec![generated.cert.der().clone()], PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    (
+        Arc::new(builder.with_single_cert(chain.clone(), key.into()).unwrap()).into(),
+        client_config(chain).unwrap().unwrap(),
+    )
+}
+
+/// Returns an address that refuses connections for as long as the socket is kept.
+pub(super) fn closed_port() -> (TcpSocket, SocketAddr) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
+
+/// A node and an HTTPS origin.
+pub(super) struct World {
+    pub(super) node: MockServer,
+    pub(super) origin: MockServer,
+    /// The TLS side of further servers that the proxy trusts.
+    pub(super) acceptor: TlsAcceptor,
+    tls: Arc<ClientConfig>,
+}
+
+impl World {
+    pub(super) async fn new() -> Self {
+        let (acceptor, tls) = new_certificate();
+        let (node, origin) = (MockServer::start(None).await, MockServer::start(Some(acceptor.clone())).await);
+        node.serve("/-/proxy.pac", [Reply::ok("function FindProxyForURL() {}")]);
+        Self { node, origin, acceptor, tls }
+    }
+
+    /// Returns settings with which a node never times out, however slow this machine is.
+    pub(super) fn settings(&self) -> Settings {
+        Settings {
+            nodes: Source::Fixed(vec![self.node.address.to_string()]),
+            cache_dir: None,
+            upstream_proxies: Matcher::builder().build(),
+            tls: Some(self.tls.clone()),
+            node_timeout: Duration::from_secs(3600),
+        }
+    }
+
+    pub(super) fn proxy(&self) -> Tool {
+        Tool::using(self.settings())
+    }
+
+    /// Returns the path under which the proxy and the node serve the origin's `path`.
+    pub(super) fn cache_path(&self, path: &str) -> String {
+        format!("/HTTPS///{}{path}", self.origin.address)
+    }
+
+    pub(super) fn origin_url(&self, path: &str) -> String {
+        format!("https://{}{path}", self.origin.address)
+    }
+}
+
+/// A running proxy, as a tool sees it.
+pub(super) struct Tool(pub(super) TemporaryProxy);
+
+/// What a tool has received.
+pub(super) struct Received {
+    pub(super) status: u16,
+    pub(super) headers: HeaderMap,
+    /// The body, or `None` if it was interrupted.
+    pub(super) body: Option<Bytes>,
+}
+
+impl Received {
+    /// Returns the value of a header, or an empty string.
+    pub(super) fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
+    }
+
+    /// Asserts that the response is 200 with this body, and that its source starts with `source`.
+    #[track_caller]
+    pub(super) fn assert_delivers(&self, body: &[u8], source: &str) {
+        assert_eq!(self.status, 200, "{:?}", self.headers);
+        assert!(self.body.as_deref() == Some(body), "wrong or incomplete body: {:?}", self.headers);
+        assert!(self.header("imirror-source").starts_with(source), "{:?}", self.headers);
+    }
+}
+
+impl Tool {
+    pub(super) fn using(settings: Settings) -> Self {
+        Self(TemporaryProxy::with_settings("127.0.0.1:0".parse().unwrap(), settings).unwrap())
+    }
+
+    pub(super) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> Received {
+        send(self.0.address(), Method::GET, target, headers, Bytes::new()).await
+    }
+}
+
+pub(super) async fn send(
+    server: SocketAddr,
+    method: Method,
+    target: &str,
+    headers: &[(&'static str, &str)],
+    body: Bytes,
+) -> Received {
+    let stream = TokioIo::new(TcpStream::connect(server).await.unwrap());
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
+    spawn(async { drop(connection.await) });
+    let request = http::Request::builder().method(method).uri(target).header("host", server.to_string());
+    let mut request = request.body(full_body(body)).unwrap();
+    for (name, value) in headers {
+        request.headers_mut().insert(HeaderName::from_static(name), value.parse().unwrap());
+    }
+    let (parts, body) = sender.send_request(request).await.unwrap().into_parts();
+    Received {
+        status: parts.status.as_u16(),
+        headers: parts.headers,
+        body: body.collect().await.ok().map(|it| it.to_bytes()),
+    }
+}
