@@ -74,15 +74,6 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     block_on(server::serve(proxy, listeners, idle_timeout))?.context("the local proxy cannot use its sockets")
 }
 
-/// Serves the main port on `listeners`, with the nodes from the setup and without logging, until the process exits.
-///
-/// # Errors
-/// Fails if the listeners cannot be used.
-pub fn serve_listeners(listeners: Vec<TcpListener>) -> anyhow::Result<()> {
-    let listeners = listeners.into_iter().map(|listener| (Port::Main, listener)).collect();
-    Ok(block_on(server::serve(Proxy::new(Settings::of_machine(Vec::new(), None)), listeners, None))??)
-}
-
 /// Takes the sockets of a socket unit. A socket is identified by its `FileDescriptorName=`, or else by its position.
 fn listeners_from_systemd() -> anyhow::Result<Vec<(Port, TcpListener)>> {
     let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();

@@ -88,6 +88,9 @@ pub(super) async fn fetch_verified(
             } else {
                 download.advance().await?;
             }
+            if download.is_over_budget {
+                return Err(Failure::overloaded());
+            }
         }
         download.state.begin();
         download.memory.release();

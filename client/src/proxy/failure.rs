@@ -49,6 +49,10 @@ impl Failure {
         Self::new(FailureKind::Declined, reason)
     }
 
+    pub(super) fn overloaded() -> Self {
+        Self::new(FailureKind::Overloaded, "the local proxy's buffers are full")
+    }
+
     /// Returns the status with which the server refused the request, if it did.
     pub(super) fn status(&self) -> Option<StatusCode> {
         match self.kind {

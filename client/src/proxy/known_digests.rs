@@ -7,7 +7,7 @@ use imirror_common::url::{KeyHash, Url};
 use parking_lot::Mutex;
 
 /// The number of files in each of the two generations. Together they take about 13 MiB.
-const GENERATION_SIZE: usize = 100_000;
+const GENERATION_SIZE: usize = if cfg!(test) { 100 } else { 100_000 };
 
 /// The SHA-256 of a file, or `None` if different ones have been listed.
 type Entry = Option<[u8; 32]>;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::failure::{Failure, FailureKind};
+use super::failure::Failure;
 
 /// A number of bytes from which requests reserve their buffers. Nothing waits for memory, so nothing can deadlock.
 pub(super) struct MemoryBudget(Arc<Semaphore>);
@@ -36,7 +36,7 @@ impl MemoryBudget {
 impl Reservation {
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
         let more = u32::try_from(bytes).ok().and_then(|bytes| self.budget.clone().try_acquire_many_owned(bytes).ok());
-        let more = more.ok_or_else(|| Failure::new(FailureKind::Overloaded, "the local proxy's buffers are full"))?;
+        let more = more.ok_or_else(Failure::overloaded)?;
         match &mut self.taken {
             Some(taken) => taken.merge(more),
             None => self.taken = Some(more),
@@ -67,6 +67,7 @@ impl Reservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proxy::failure::FailureKind;
 
     #[test]
     fn memory_is_available_again_after_the_last_slice_is_dropped() {

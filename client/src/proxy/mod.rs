@@ -27,7 +27,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use rustls::ClientConfig;
 use tokio::sync::Semaphore;
 
-pub use command::{Args, TemporaryProxy, fetch_document, run, serve_listeners};
+pub use command::{Args, TemporaryProxy, fetch_document, run};
 
 use self::http_client::{Connector, HttpClient};
 use self::known_digests::KnownDigests;

@@ -88,7 +88,7 @@ fn page_beyond_a_limit_is_refused() {
     let base = format!("<base href='/{}/'>", "x".repeat(4000));
     for (text, excess) in [
         (format!("{{{}", "[".repeat(MAX_JSON_DEPTH)), PageError::Depth),
-        ("<a href=a>".repeat(MAX_LINKS + 1), PageError::Links),
+        ("<a href=>".repeat(MAX_LINKS + 1), PageError::Links),
         // These links add nothing to the output, but the long base counts for each of them.
         (base + &"<a href=#>".repeat(MAX_OUTPUT_BYTES / 4000), PageError::Output),
     ] {
