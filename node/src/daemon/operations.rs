@@ -2,12 +2,13 @@
 
 mod why;
 
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Method, Uri};
-use imirror_protocol::NodeId;
+use imirror_protocol::{NodeDetails, NodeId};
 
 use super::{Components, peers};
 use crate::cluster::site_keys::SiteKeys;
@@ -148,16 +149,23 @@ impl Operations for Components {
     }
 
     fn site_nodes(&self) -> SiteNodes {
-        let node = |(node, address): (NodeId, Option<SocketAddr>)| SiteNode {
-            id: node.to_string(),
-            name: self.site.name_of(node),
-            addresses: address.into_iter().collect(),
-            zone: String::new(),
-            weight: 1,
-            signs: true,
+        // The address at which this node reaches a peer comes first. Behind NAT, the peer does not know that address.
+        let reached_at: HashMap<NodeId, Option<SocketAddr>> = self.site.nodes_by_load(0).into_iter().collect();
+        let site_node = |details: NodeDetails| SiteNode {
+            id: details.node.to_string(),
+            name: self.site.name_of(details.node),
+            addresses: reached_at
+                .get(&details.node)
+                .into_iter()
+                .flatten()
+                .copied()
+                .chain(details.client_addresses)
+                .collect(),
+            zone: details.zone,
+            weight: details.weight,
+            signs: details.version.is_some(),
         };
-        let mut nodes: Vec<SiteNode> = self.site.nodes_by_load(0).into_iter().map(node).collect();
-        nodes.sort_by(|one, other| one.id.cmp(&other.id));
+        let nodes = self.site.nodes_for_clients().into_iter().map(site_node).collect();
         SiteNodes { own_id: self.site.own_node_id().to_string(), nodes }
     }
 
