@@ -9,7 +9,7 @@ BINARY=$HERE/imirror
 # A download is cut off at this size, so that an impostor cannot fill the disk.
 MAX_BINARY_BYTES=536870912
 
-# Finds a binary that runs on this machine: the package's, the one given with --binary, a download, or the installed one.
+# Finds a binary that runs here: the package's, the one given with --binary, a download, or the installed one.
 # Reads $package, $given_binary and $may_download. Sets $binary to its path. If there is none, sets $no_binary to the
 # reason.
 provide_binary() {
@@ -58,7 +58,8 @@ download_binary() { # "NODE…"
   if [ -z "$may_download" ]; then
     no_binary='--no-binary was given'
   elif [ -z "$expected" ]; then
-    no_binary="the node has no binary for $machine. Copy imirror-$machine from the release to /usr/lib/imirror/ on the node"
+    no_binary="the node has no binary for $machine. \
+Copy imirror-$machine from the release to /usr/lib/imirror/ on the node"
   elif ! command -v sha256sum >/dev/null; then
     no_binary='sha256sum is needed to verify the download, and is not installed'
   elif [ -x "$root$BINARY" ] && [ "$(sha256 "$root$BINARY")" = "$expected" ]; then
@@ -121,9 +122,9 @@ try_binary() { # FILE
         no_binary="$complaint is too old to run on a client"
       fi
       ;;
-    *GLIBC_*) no_binary='it needs a newer C library than this system has. Binaries built by deploy/release need only glibc 2.17' ;;
+    *GLIBC_*) no_binary='it needs a newer C library than this system has. Release binaries need only glibc 2.17' ;;
     126:*ermission*) no_binary="${1%/*} does not allow programs to run; it may be mounted noexec" ;;
-    127:*) no_binary='it needs the GNU C library, and this system has another one, such as musl, or another architecture' ;;
+    127:*) no_binary='this system has another architecture or another C library than the node, such as musl' ;;
     *) no_binary="it is damaged or was built for another architecture than $(uname -m)" ;;
   esac
 } 2>/dev/null
@@ -162,6 +163,6 @@ stage_binary() {
 describe_binary() {
   [ -z "$binary" ] && [ -n "$may_download" ] || return 0
   warn "the imirror binary cannot be used on this machine: $no_binary."
-  say "Without the binary, package managers use a fixed list of nodes, and container tools, pip and Flatpak cannot be set up.
+  say "Without the binary, package managers use a fixed list of nodes, and other tools cannot be set up.
 Fix the cause and run the setup command again, or build imirror for this machine and add the option --binary FILE." >&2
 }

@@ -32,7 +32,8 @@ earlier_places() { # FAMILY
     dnf) places='/etc/yum.repos.d /etc/dnf' ;;
     zypper) places='/etc/zypp /etc/sysconfig/proxy /usr/lib/zypp' ;;
     pacman)
-      included=$(sed -n 's,^[[:space:]]*Include[[:space:]]*=[[:space:]]*\(/[^[:space:]]*\)/.*,\1,p' "$root/etc/pacman.conf" 2>/dev/null)
+      included=$(sed -n 's,^[[:space:]]*Include[[:space:]]*=[[:space:]]*\(/[^[:space:]]*\)/.*,\1,p' \
+        "$root/etc/pacman.conf" 2>/dev/null)
       places="/etc/pacman.conf /etc/pacman.d $included"
       ;;
     apk) places='/etc/apk /etc/profile.d /usr/local/bin/apk /usr/sbin/apk' ;;
@@ -51,8 +52,8 @@ has_earlier_place() {
 # Reads $places. Sets $place.
 earlier_files() {
   for place in $places; do
-    find "$root$place" \( -type f -o -type l \) -exec grep -lse "^$BEGIN" -e "^$OFF" -e "$OURS" -e "$OURS_ONCE" -e 'plugin:imirror?' \
-      -e 'mirror+file:/etc/apt/imirror/' {} +
+    find "$root$place" \( -type f -o -type l \) -exec grep -lse "^$BEGIN" -e "^$OFF" -e "$OURS" -e "$OURS_ONCE" \
+      -e 'plugin:imirror?' -e 'mirror+file:/etc/apt/imirror/' {} +
     find "$root$place" -name "*$COPY" -o -name "$MADE"
   done 2>/dev/null | sed "s/$COPY\$//" | while IFS= read -r file; do
     # Skip the files of the current setup, which contain the same marker.
@@ -88,7 +89,9 @@ earlier_file() { # FILE
     lose "$1: the imirror markers in this file are damaged; repair it manually, using the original in $1$COPY"
   else
     { cp -p "$1" "$work/edited" && unmark "$1" >"$work/edited"; } || no_room
-    case $1 in "$root"/etc/zypp/*) ! [ -e "$1$COPY" ] || grep -q -e "^$BEGIN" -e "^$OFF" "$1" || earlier_service "$1$COPY" ;; esac
+    case $1 in
+      "$root"/etc/zypp/*) ! [ -e "$1$COPY" ] || grep -q -e "^$BEGIN" -e "^$OFF" "$1" || earlier_service "$1$COPY" ;;
+    esac
     change "$1" "$work/edited"
     [ ! -e "$1$COPY" ] || change "$1$COPY"
   fi
@@ -129,7 +132,8 @@ earlier_apt_rules() {
   each "$root/etc/apt/imirror" '*.list' earlier_list
   while IFS= read -r file; do
     sed -n "s,^$OFF.*\(https://[^[:space:]]*\).*,\1,p" "$file" | while IFS= read -r own; do
-      ! sed -n "/^$BEGIN/,/^$END/p" "$file" | grep -qF -e " http://${own#https://}" || rule "http://${own#https://}" "$own"
+      ! sed -n "/^$BEGIN/,/^$END/p" "$file" | grep -qF -e " http://${own#https://}" ||
+        rule "http://${own#https://}" "$own"
     done
   done <"$work/earlier" 2>/dev/null
 }
@@ -163,7 +167,9 @@ END
 # The original values are read from BACKUP.
 earlier_service() { # BACKUP
   case $1 in
-    *.service"$COPY") ! grep -q '^enabled *= *1' "$1" || sed 's/^enabled *= *0.*/enabled=1/' "$work/edited" >"$work/service" ;;
+    *.service"$COPY")
+      ! grep -q '^enabled *= *1' "$1" || sed 's/^enabled *= *0.*/enabled=1/' "$work/edited" >"$work/service"
+      ;;
     *)
       service=$(grep '^service *= *.' "$1" | sed q)
       if [ -n "$service" ] && ! grep -q '^service *=' "$work/edited"; then
@@ -182,7 +188,8 @@ AWAY=/etc/NetworkManager/dispatcher.d/50-imirror
 # Stages the removal of the parts that belong to no family.
 # Sets $family and $places.
 end_earlier() {
-  for directory in /usr /usr/lib /usr/sbin /usr/local /usr/local/sbin /usr/local/bin /etc/NetworkManager /etc/NetworkManager/dispatcher.d; do
+  for directory in /usr /usr/lib /usr/sbin /usr/local /usr/local/sbin /usr/local/bin /etc/NetworkManager \
+    /etc/NetworkManager/dispatcher.d; do
     [ ! -e "$root$directory/$MADE" ] || earlier_file "$root$directory/$MADE"
   done
   [ ! -e "$root$AWAY" ] || change "$root$AWAY"

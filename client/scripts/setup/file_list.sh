@@ -116,7 +116,11 @@ remove_files() {
 withdraw() { # FAMILY [PATH…]
   withdrawn=$1
   shift
-  if [ $# = 0 ]; then grep "^$withdrawn " "$work/files"; else printf '%s\n' "$@" | sed "s/^/$withdrawn /"; fi >"$work/going"
+  if [ $# = 0 ]; then
+    grep "^$withdrawn " "$work/files"
+  else
+    for dropped; do say "$withdrawn $dropped"; done
+  fi >"$work/going"
   grep -xF -f "$work/going" "$work/files" | reverse_lines >"$work/dropped"
   grep -vxF -f "$work/going" "$work/files" >"$work/list"
   mv "$work/list" "$work/files"

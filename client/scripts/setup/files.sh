@@ -15,7 +15,8 @@ make_work_directory() {
   for work in "${TMPDIR:-/tmp}" /var/tmp /run; do
     work=$work/imirror-setup.$$
     (umask 077 && mkdir "$work") 2>/dev/null || continue
-    for list in messages notes warnings added changed cached files known directories others failed bound self_managed; do
+    for list in messages notes warnings added changed cached files known directories others failed bound \
+      self_managed; do
       true >"$work/$list" || no_room
     done
     return
@@ -109,7 +110,11 @@ next_change() {
 
 # Succeeds if two paths differ in existence, type, executable flag or content.
 differ() { # PATH PATH
-  if exists "$1" && exists "$2"; then [ "$(fingerprint "$1")" != "$(fingerprint "$2")" ]; else exists "$1" || exists "$2"; fi
+  if exists "$1" && exists "$2"; then
+    [ "$(fingerprint "$1")" != "$(fingerprint "$2")" ]
+  else
+    exists "$1" || exists "$2"
+  fi
 }
 
 # Prints a text that identifies a file's state. Minimal systems have neither cmp nor diff.
@@ -168,7 +173,9 @@ replace_target() {
 fail_to_change() {
   IFS= read -r why <"$work/error" || why='permission denied'
   case $why in
-    *Read-only*) ! command -v transactional-update >/dev/null || why="$why; run this in \`transactional-update shell\`" ;;
+    *Read-only*)
+      ! command -v transactional-update >/dev/null || why="$why; run this in \`transactional-update shell\`"
+      ;;
     *) [ -w "${path%/*}" ] || why="$why; run this as root" ;;
   esac
   fail "nothing was changed: cannot change $path: $why"

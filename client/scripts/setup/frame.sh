@@ -35,6 +35,7 @@ main() {
   newline='
 '
   work='' is_locked='' is_committed='' is_changed='' failure='' edited='' alive='' nodes='' binary='' is_following=''
+  no_binary=''
   dry_run='' json='' download='' rollback_first='' rollback_last='' accept_hooks='' chosen='' left_out=''
   use_package "$@"
   trap clean_up EXIT
@@ -122,8 +123,9 @@ set_up() {
   stage_file_list
   if [ -n "$dry_run" ]; then
     show_changes
-    [ "$action" = check ] ||
-      for family in $chosen; do tell "$family: would try $(names "$nodes") first (not tested because of --dry-run)"; done
+    [ "$action" = check ] || for family in $chosen; do
+      tell "$family: would try $(names "$nodes") first (not tested because of --dry-run)"
+    done
   else
     [ -e "$root$STATE" ] || on_rollback remove_state
     commit
@@ -156,7 +158,7 @@ stage_shared_files() {
 }
 
 # Stages all files that one family needs.
-# Sets $family, $taken and $is_kept. Appends the family to $chosen if it has files, or to $left_out if it must have none.
+# Sets $family, $taken and $is_kept. Appends the family to $chosen if it has files, and otherwise to $left_out.
 prepare() { # FAMILY
   family=$1
   "${family}_place"
@@ -240,10 +242,10 @@ remove_setup() {
 }
 
 # Reverts the edits of the current family, if it makes any and was set up.
-# Reads $family and $known_families. Sets $why on failure.
+# Reads $family and $known_families. Sets $binary or $no_binary. Sets $why on failure.
 revert_keys() {
   command -v "${family}_keys" >/dev/null && is_listed "$family" "$known_families" || return 0
-  [ -n "$binary" ] || provide_binary
+  [ -n "$binary$no_binary" ] || provide_binary
   edited='' why=''
   "${family}_keys"
 }

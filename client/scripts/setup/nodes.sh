@@ -57,8 +57,8 @@ has_same_nodes() {
 # Reads $nodes.
 protect_working_nodes() {
   working=$(find_installed_node)
-  [ -z "$working" ] || fail "nothing was changed: no node responds at $(names "$nodes"), but this machine uses $working, \
-which does. Check the address, or add --force to replace the nodes anyway." $EXIT_NO_NODE
+  [ -z "$working" ] || fail "nothing was changed: no node responds at $(names "$nodes"), but this machine uses \
+$working, which does. Check the address, or add --force to replace the nodes anyway." $EXIT_NO_NODE
 }
 
 # Prints the node that the installed hooks would use now, if there is one.

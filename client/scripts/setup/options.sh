@@ -35,8 +35,8 @@ END
 }
 
 # Parses the command line.
-# Sets $root, $action, $undo, $dry_run, $families, $bases, $json, $is_forced, $may_install, $may_download, $given_binary,
-# $fixed_nodes, $site_nodes, $site_key and $is_served.
+# Sets $root, $action, $undo, $dry_run, $families, $bases, $json, $is_forced, $may_install, $may_download,
+# $given_binary, $fixed_nodes, $site_nodes, $site_key and $is_served.
 read_options() { # ARGUMENT…
   root='' action=setup undo='' dry_run='' families='' bases='' is_forced='' may_install=yes may_download=yes
   given_binary='' fixed_nodes='' site_nodes='' site_key='' is_served=''
@@ -91,7 +91,7 @@ set_option() { # NAME VALUE [ORIGIN]
     --node) parse_node "$2" && fixed_nodes="${fixed_nodes:+$fixed_nodes }$node" ;;
     --site) parse_node "$2" && site_nodes="${site_nodes:+$site_nodes }$node" ;;
     --site-key)
-      case $2 in '' | *[!A-Za-z0-9_-]*) wrong_value "not a site key; \`imirror site show\` on a node prints the key" ;; esac
+      case $2 in '' | *[!A-Za-z0-9_-]*) wrong_value "not a site key; \`imirror site show\` prints the key" ;; esac
       site_key=$2
       ;;
     --root)
@@ -168,6 +168,7 @@ find_default_nodes() {
     set_option $option "$name" "$HERE/nodes:"
   done
   [ -z "$fixed_nodes$site_nodes" ] || return 0
-  [ -z "$package" ] || fail "No site is configured. Set \`site\` in $PACKAGE_SETTINGS and run imirror-setup." $EXIT_USAGE
+  [ -z "$package" ] ||
+    fail "No site is configured. Set \`site\` in $PACKAGE_SETTINGS and run imirror-setup." $EXIT_USAGE
   fail 'No node was specified. Use --node HOST:PORT or --site HOST:PORT.' $EXIT_USAGE
 }

@@ -16,7 +16,8 @@ in_path() { # NAME
   find_paths >"$work/paths"
   place='' best_count=-1 forbidden=''
   for directory in /usr/local/bin /usr/local/sbin /usr/sbin; do
-    if is_same_directory "$directory" "$real_directory" || { [ -e "$root$directory/$1" ] && ! is_ours "$directory/$1"; }; then continue; fi
+    ! is_same_directory "$directory" "$real_directory" || continue
+    [ ! -e "$root$directory/$1" ] || is_ours "$directory/$1" || continue
     count=0
     while read -r user path; do
       if [ -n "$path" ] && precedes_real_program "$directory"; then
@@ -30,15 +31,18 @@ in_path() { # NAME
     [ "$count" -le "$best_count" ] || place=$directory best_count=$count
   done
   if [ -z "$place" ] && [ -n "$forbidden" ]; then
-    leave "$1: a sudo rule names $real_directory/$1 and would block the imirror wrapper. Add $forbidden to the rule and run the setup again"
+    leave "$1: a sudo rule names $real_directory/$1 and would block the imirror wrapper. \
+Add $forbidden to the rule and run the setup again"
     return 1
   fi
   [ -n "$place" ] || place=/usr/local/bin
   write "$place/$1" 755 shell_program "$1"
   while read -r user path; do
-    [ -z "$path" ] || precedes_real_program "$place" || leave "$1 when run by $user: $real_directory comes before the imirror wrapper in PATH"
+    [ -z "$path" ] || precedes_real_program "$place" ||
+      leave "$1 when run by $user: $real_directory comes before the imirror wrapper in PATH"
   done <"$work/paths"
-  [ -z "$real_directory" ] || note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
+  [ -z "$real_directory" ] ||
+    note "Cron jobs and scripts that call $real_directory/$1 by its full path bypass the cache."
 }
 
 # Succeeds if a sudo rule names the package manager's path or directory but not the wrapper, whose path is different.
@@ -48,14 +52,16 @@ sudo_forbids() { # WRAPPER_PATH
     cat "$root$rules_directory/sudoers" 2>/dev/null
     each "$root$rules_directory/sudoers.d" '*' cat
   done | grep -v -e '^[[:space:]]*#' -e '^[[:space:]]*Defaults' >"$work/rules"
-  ! grep -qF -e "$1" "$work/rules" && grep -Eq "(^|[^[:alnum:]_/])(/usr)?/s?bin/(${1##*/}|[*]?)([[:space:],]|\$)" "$work/rules"
+  ! grep -qF -e "$1" "$work/rules" &&
+    grep -Eq "(^|[^[:alnum:]_/])(/usr)?/s?bin/(${1##*/}|[*]?)([[:space:],]|\$)" "$work/rules"
 }
 
 # Prints one `USER PATH` line for each environment. Sets $sudo to the name of the line that applies under sudo.
 find_paths() {
   sudo=sudo
   if [ -n "$root" ]; then
-    secure=$(cat "$root"/usr/etc/sudoers "$root"/etc/sudoers 2>/dev/null | sed -n 's/^Defaults.*secure_path *= *"\{0,1\}\([^"]*\).*/\1/p' | tail -n 1)
+    secure=$(cat "$root"/usr/etc/sudoers "$root"/etc/sudoers 2>/dev/null |
+      sed -n 's/^Defaults.*secure_path *= *"\{0,1\}\([^"]*\).*/\1/p' | tail -n 1)
     say "sudo ${secure:-/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin}"
     return
   fi

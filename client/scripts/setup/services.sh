@@ -62,7 +62,8 @@ $(printf 'PathChanged=%s\n' "$@")"
 check_services() {
   [ -d /run/systemd/system ] || return 0
   while read -r owner service shown; do
-    if [ "$owner" != "$family" ] || ! grep -qF " $UNITS/$service.service.d/" "$work/files" || can_bind "$shown"; then continue; fi
+    if [ "$owner" != "$family" ] || ! grep -qF " $UNITS/$service.service.d/" "$work/files"; then continue; fi
+    ! can_bind "$shown" || continue
     give_up "$UNITS/$service.service.d/imirror.conf" \
       "$service: systemd cannot bind-mount a copy of $shown on this machine, so the service bypasses the cache"
   done <"$work/bound"
@@ -83,5 +84,6 @@ reload_units() {
     [ -e "$UNITS/$watcher" ] || systemctl stop "$watcher" </dev/null
   done
   systemctl daemon-reload
-  timeout 5 busctl call --auto-start=no org.freedesktop.PackageKit /org/freedesktop/PackageKit org.freedesktop.PackageKit SuggestDaemonQuit
+  timeout 5 busctl call --auto-start=no org.freedesktop.PackageKit /org/freedesktop/PackageKit \
+    org.freedesktop.PackageKit SuggestDaemonQuit
 } </dev/null >/dev/null 2>&1

@@ -10,7 +10,11 @@ show_status() {
   provide_binary
   alive=$(find_installed_node)
   show_node
-  if [ -n "$binary" ]; then say "Binary: $BINARY ($("$binary" --version))"; else say "Binary: none, because $no_binary"; fi
+  if [ -n "$binary" ]; then
+    say "Binary: $BINARY ($("$binary" --version))"
+  else
+    say "Binary: none, because $no_binary"
+  fi
   sed -n "s,^[^ ]* $UNITS/\\([^/]*\\)\$,Unit: \\1,p" "$work/known" | sort -u
   for name in ${families:-$FAMILIES}; do prepare "$name"; done
   for name in $chosen; do show_family "$name"; done

@@ -55,7 +55,7 @@ impl PackageFixture {
         let log = std::fs::read_to_string(self.first.dir().join("state/access.log")).unwrap_or_default();
         assert!(!log.contains("/-/program/") && !log.contains("/-/setup"), "{log}");
         // Every hook is a link into the package. Only short launchers and settings are generated.
-        assert_eq!(machine.shell("find /usr/local/lib/imirror /usr/local/sbin -type f -path '*imirror*' -size +4"), "");
+        assert_eq!(machine.shell("find /usr/local -type f -path '*imirror*' -size +4"), "");
         assert_eq!(machine.shell("readlink /usr/local/lib/imirror/imirror"), "/usr/lib/imirror-client/imirror\n");
 
         let output = machine.shell(&format!("{tool} install {} 2>&1", self.build_client("0.1.1")));

@@ -8,5 +8,5 @@
     quiet: true
 
 - name: Set up or remove the client
-  ansible.builtin.include_tasks: >-
-    {{ 'absent' if imirror_client_state == 'absent' else 'package' if imirror_client_package else 'script' }}.yml
+  ansible.builtin.include_tasks:
+    file: "{{ 'absent' if imirror_client_state == 'absent' else 'package' if imirror_client_package else 'script' }}.yml"
