@@ -4,6 +4,7 @@
 
 mod apk;
 mod bad_inputs;
+mod by_digest;
 mod client_config;
 mod clients;
 mod combined_failures;

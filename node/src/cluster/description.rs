@@ -11,7 +11,7 @@ use crate::store::Head;
 
 const WIRE_CLASSES: [Class; 4] = [Class::Package, Class::ImmutableMetadata, Class::MutableMetadata, Class::Other];
 
-const WIRE_ALGORITHMS: [Algorithm; 7] = [
+const WIRE_ALGORITHMS: [Algorithm; 8] = [
     Algorithm::Md5,
     Algorithm::Sha1,
     Algorithm::Sha256,
@@ -19,6 +19,7 @@ const WIRE_ALGORITHMS: [Algorithm; 7] = [
     Algorithm::Sha384,
     Algorithm::Blake2b256,
     Algorithm::OstreeFile,
+    Algorithm::GoModule,
 ];
 
 /// An object's metadata, decoded from a peer's description.

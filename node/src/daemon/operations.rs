@@ -365,7 +365,7 @@ impl Components {
         let named = |uri: &str| {
             let uri: Uri = uri.parse().map_err(|e: http::uri::InvalidUri| bad(e.to_string()))?;
             match parse_target(&Method::GET, &uri, &HeaderMap::new(), is_repo, |_| false, None)? {
-                Target::Resource(url) => Ok(url),
+                Target::Resource(url) | Target::ByDigest(url) => Ok(url),
                 Target::Repo { name, rest } => Ok(self.repos.resolve_path(&name, &rest)?.key),
                 Target::MirrorList { list, rest } => {
                     Ok(self.repos.follow_mirror_list(&list, self.clock.now())?.resolve_path(&rest)?.key)

@@ -5,6 +5,7 @@
 //! family has it. A URL mistaken for repository content would be served from the cache, ignoring the client's own
 //! request headers.
 
+use imirror_common::by_digest::DigestRequest;
 use serde::{Deserialize, Serialize};
 
 use super::url_path::UrlPath;
@@ -90,9 +91,11 @@ impl ExpectedContent {
     }
 
     /// Returns the key used to look up, fetch and share the file. It is derived from the digest if a strong one is
-    /// known, and otherwise from the URL.
+    /// known, and otherwise from the URL. A request by digest uses its cache URL, so that it shares a download only with
+    /// requests that claim the same source.
     pub fn key(&self, url: &Url) -> KeyHash {
-        self.digest().and_then(Digest::content_key).unwrap_or_else(|| url.key_hash())
+        let digest = self.digest().filter(|_| DigestRequest::from_cache_url(url.as_str()).is_none());
+        digest.and_then(Digest::content_key).unwrap_or_else(|| url.key_hash())
     }
 
     /// Returns the expected digest, if it is known.

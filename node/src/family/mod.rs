@@ -6,6 +6,7 @@
 
 mod alpine;
 mod arch;
+mod by_digest;
 mod classify;
 mod containers;
 mod deb;
@@ -65,6 +66,8 @@ macro_rules! families {
 }
 
 families! {
+    /// Anything that clients request by digest. It comes first, because the rest of such a path can look like anything.
+    ByDigest => by_digest::ByDigest,
     /// Fedora, RHEL, SUSE and derivatives.
     Rpm => rpm::Rpm,
     /// Debian, Ubuntu and derivatives.

@@ -9,8 +9,8 @@ use tokio::sync::watch;
 
 use super::pending::PendingFetch;
 use super::{Download, DownloadReader, Fetcher};
-use crate::content::KeyHash;
 use crate::family::Class;
+use crate::content::{Digest, KeyHash};
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::store::{Blob, Entry, ObjectId};
@@ -74,6 +74,11 @@ impl Downloads {
     /// Returns whether a download of `key` is running, even one that cannot be joined.
     pub fn is_downloading(&self, key: &KeyHash) -> bool {
         self.in_progress().contains_key(key)
+    }
+
+    /// Returns a running download that is expected to have this digest, whatever its key.
+    pub fn find_by_digest(&self, digest: &Digest) -> Option<Arc<Download>> {
+        self.in_progress().values().find(|download| download.plan().digest.as_ref() == Some(digest)).cloned()
     }
 
     /// Detaches a download, so that it is not cached and gets no new readers. Existing readers continue.

@@ -278,7 +278,10 @@ impl Fetcher {
     /// Returns whether a peer's offer may be the expected content. Purged content is rejected, because the peer may not
     /// have received the purge order yet.
     fn is_usable_offer(&self, fetch: &FetchRequest, name: &KeyHash, offer: &PeerOffer) -> bool {
+        // A request by digest must not follow a download from a URL that another client has claimed.
+        let is_foreign_download = *name != fetch.key && *name != fetch.url.key_hash() && offer.object.is_none();
         (is_same_content(fetch, name, offer) || may_be_same_content(fetch, offer))
+            && !is_foreign_download
             && !self.is_purged(&fetch.url, *name, &offer.metadata.url, offer.confirmed_age)
     }
 

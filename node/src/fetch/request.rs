@@ -121,10 +121,11 @@ impl FetchRequest {
         self.headers.contains_key(AUTHORIZATION) || self.headers.contains_key(COOKIE)
     }
 
-    /// Returns the keys under which the content may be cached: `key`, and the key of the URL if that differs.
+    /// Returns the keys under which the content may be cached: `key` first, and then that of the digest or the URL.
     pub(super) fn keys(&self) -> impl Iterator<Item = KeyHash> + use<> {
-        let by_url = self.url.key_hash();
-        [Some(self.key), (by_url != self.key).then_some(by_url)].into_iter().flatten()
+        let (key, by_digest) = (self.key, self.expected.digest().and_then(|digest| digest.content_key()));
+        let others = by_digest.into_iter().chain([self.url.key_hash()]).filter(move |other| *other != key);
+        std::iter::once(key).chain(others)
     }
 }
 

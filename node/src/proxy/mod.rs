@@ -7,6 +7,7 @@
 //!
 //! Connections and sockets are handled by the server, which passes in a request and sends the response.
 
+mod by_digest;
 mod by_path;
 mod derived;
 mod fail_fast;

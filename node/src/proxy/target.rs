@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use http::header::{HOST, VIA};
 use http::uri::Uri;
 use http::{HeaderMap, HeaderValue, Method};
+use imirror_common::by_digest::{self, DigestRequest};
 
 use crate::content::Url;
 use crate::fault::Fault;
@@ -24,6 +25,8 @@ pub enum Target {
     /// `GET /-/list/SCHEME/HOST/PATH/-/rest?QUERY` for the repository whose mirror list is at
     /// `SCHEME://HOST/PATH?QUERY`. `rest` starts with a slash, and is just `/` in a request for the mirror list itself.
     MirrorList { list: Url, rest: String },
+    /// `GET /by-digest/ALGORITHM:HEX/HOST/PATH`, with the cache URL of that request.
+    ByDigest(Url),
     /// `CONNECT host:port`.
     Tunnel { host: String, port: u16 },
     /// One of the node's own pages, with its path.
@@ -80,6 +83,14 @@ pub fn parse_target(
     }
     if first == "HTTPS" {
         return parse_https_path(tail);
+    }
+    if first == by_digest::FIRST_SEGMENT {
+        match DigestRequest::parse(tail) {
+            Ok(request) => return Ok(Target::ByDigest(request.cache_url()?)),
+            // A repository may have this name too. None of its directories is named like a digest.
+            Err(_) if is_repo(first) => {}
+            Err(error) => return Err(Fault::bad_request(error.to_string())),
+        }
     }
     if is_repo(first) {
         let slash = if tail.starts_with('/') { "" } else { "/" };

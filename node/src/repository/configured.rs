@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use imirror_common::by_digest::DigestRequest;
 use parking_lot::{RwLock, RwLockReadGuard};
 use tokio::sync::Mutex;
 
@@ -259,6 +260,9 @@ impl KnownRepositories {
     /// Mirrors from a list supplied by a client are not matched here. Anyone can write such a list, and could otherwise
     /// control what other clients receive when they request a URL on one of those mirrors.
     pub fn resolve(&self, url: &Url) -> ResolvedUrl {
+        if let Some(request) = DigestRequest::from_cache_url(url.as_str()) {
+            return ResolvedUrl { key: url.clone(), sources: vec![request.url] };
+        }
         let configured = || self.named.values().find_map(|repo| repo.resolve_path(repo.relative_path(url)?).ok());
         let listed = || {
             let (listed, text) = (self.read_listed(), url.as_str());

@@ -97,8 +97,9 @@ pub fn cache_decision(
 pub fn check_storable(url: &Url, status: StatusCode, headers: &HeaderMap) -> Result<(), NotStored> {
     let control = Directives::from_headers(headers);
     refuse_if(status != StatusCode::OK && status != StatusCode::PARTIAL_CONTENT, NotStored::Status)?;
-    // Some registries' storage marks every layer as private, although the node requests layers without an account.
-    let is_public = RegistryPath::parse(url.path()).is_some_and(|content| content.digest().is_some());
+    // Some storage services mark everything as private, although the node requests this content without an account.
+    let is_public = RegistryPath::parse(url.path()).is_some_and(|content| content.digest().is_some())
+        || family::classify(url).family == Some(family::Family::ByDigest);
     refuse_if(control.has("private") && !is_public, NotStored::Private)?;
     refuse_if(control.has("no-store"), NotStored::NoStore)?;
     // The node always sends the same request headers for repository content, so only `Vary: *` matters.

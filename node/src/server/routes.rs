@@ -94,6 +94,13 @@ impl ClientService {
                 }
                 None => self.forward_above_repo(request, client, &path, meter).await,
             },
+            Target::ByDigest(_) if method != Method::GET && method != Method::HEAD => {
+                Ok(page_response(pages::method_not_allowed("GET, HEAD", "content by digest is read-only\n")))
+            }
+            Target::ByDigest(cache_url) => {
+                let resolved = self.repos.resolve(&cache_url);
+                Ok(self.proxy.handle_by_digest(client_request(request, cache_url, resolved, meter).0).await)
+            }
             Target::MirrorList { list, rest } => {
                 meter.set_target(RequestTarget::Text(list.to_string()), Subject::Own);
                 self.serve_mirror_list_path(request, &list, &rest, meter).await

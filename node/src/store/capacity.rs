@@ -78,6 +78,7 @@ impl Store {
 
     /// Frees and reserves disk space for a download.
     fn reserve_for_object(&self, plan: ObjectPlan) -> Result<Arc<PartialObject>, Fault> {
+        self.make_space_for_large_file(&plan)?;
         let _one_at_a_time = self.lock_eviction();
         let least = plan.total.or_else(|| self.0.oversized.get(&plan.key)).unwrap_or(0);
         self.free_space(least, EvictionTier::LAST).map(|()| PartialObject::begin(self, plan))
@@ -113,7 +114,12 @@ impl Store {
 
     /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
     pub(super) fn unevictable_bytes(&self) -> u64 {
-        self.0.growing_bytes.load(Ordering::Relaxed) + self.0.aside_bytes.load(Ordering::Relaxed)
+        self.reserved_bytes() + self.0.aside_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes that are reserved for downloads in progress.
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        self.0.growing_bytes.load(Ordering::Relaxed)
     }
 
     pub(super) fn add_reserved_bytes(&self, by: u64) {
@@ -270,10 +276,20 @@ impl Store {
         if left > 0 {
             return Ok(left);
         }
+        self.evict_selected(needed, |bytes| self.eviction_candidates(bytes, last))
+    }
+
+    /// Evicts the entries that `select` returns until `needed` bytes are freed, the batch is full, or it returns none.
+    /// `select` gets the number of bytes that are still needed. Returns the number of bytes freed.
+    pub(super) fn evict_selected(
+        &self,
+        needed: u64,
+        mut select: impl FnMut(u64) -> Result<Vec<Arc<Entry>>, Fault>,
+    ) -> Result<u64, Fault> {
         let (mut batch, mut copies) = (Vec::new(), Vec::new());
         let (mut freed, mut evicted) = (0, 0);
         while freed < needed && batch.len() < EVICTED_MAX {
-            let going = match self.eviction_candidates(needed - freed, last) {
+            let going = match select(needed - freed) {
                 Ok(going) => going,
                 Err(fault) if batch.is_empty() => return Err(fault),
                 Err(_) => break,
@@ -346,16 +362,18 @@ impl Store {
         Ok(found)
     }
 
+    pub(super) fn is_evictable(&self, entry: &Entry) -> bool {
+        let in_use = self.0.hot.peek(&entry.key).is_some_and(|hot| hot.is_in_use());
+        // Eviction writes to the index directly and would overtake an entry that is waiting for the writer thread. The
+        // writer would then restore that entry after its space had been given to another download.
+        let is_unwritten = self.0.index.has_pending_reference(&entry.object);
+        !(in_use || is_unwritten || self.is_kept_by_url(entry))
+    }
+
     /// Draws a random sample and returns its earliest tier and the less valuable half of that tier.
     fn sample_candidates(&self, last: EvictionTier) -> Result<(EvictionTier, Vec<Arc<Entry>>), Fault> {
         let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
-        let may_go = |entry: &Arc<Entry>| {
-            let in_use = self.0.hot.peek(&entry.key).is_some_and(|hot| hot.is_in_use());
-            // Eviction writes to the index directly and would overtake an entry that is waiting for the writer thread.
-            // The writer would then restore that entry after its space had been given to another download.
-            let is_unwritten = self.0.index.has_pending_reference(&entry.object);
-            !(in_use || is_unwritten || self.is_kept_by_url(entry))
-        };
+        let may_go = |entry: &Arc<Entry>| self.is_evictable(entry);
         let from = KeyHash(entropy::random_bytes());
         let large = self.0.large.sample(from, LARGE_SAMPLE_SIZE);
         let large = large.iter().filter_map(|key| self.0.index.look_up(key).ok()?).filter(&may_go);

@@ -28,6 +28,7 @@
 //!
 //! All other locks come last. They are held briefly, and no further lock is taken while they are held.
 
+mod admission;
 mod blob;
 mod capacity;
 mod changes;

@@ -18,6 +18,8 @@ pub enum Algorithm {
     Blake2b256,
     /// The SHA-256 of the decompressed content of an OSTree `.filez` object.
     OstreeFile,
+    /// Go's `h1`: the SHA-256 of a listing of the files in a module's ZIP archive.
+    GoModule,
 }
 
 /// The algorithms that can be identified by digest length, which is different for each of them.
@@ -30,7 +32,7 @@ impl Algorithm {
         match self {
             Self::Md5 => 16,
             Self::Sha1 => 20,
-            Self::Sha256 | Self::Blake2b256 | Self::OstreeFile => 32,
+            Self::Sha256 | Self::Blake2b256 | Self::OstreeFile | Self::GoModule => 32,
             Self::Sha512 => 64,
             Self::Sha384 => 48,
         }
@@ -46,6 +48,7 @@ impl Algorithm {
             Self::Sha384 => "sha384",
             Self::Blake2b256 => "blake2b-256",
             Self::OstreeFile => "ostree-file",
+            Self::GoModule => "h1",
         }
     }
 }
@@ -96,10 +99,10 @@ impl Digest {
         }
     }
 
-    /// Returns whether the digest identifies the exact bytes of a file. An OSTree digest is the same for any
+    /// Returns whether the digest identifies the exact bytes of a file. An OSTree or Go digest is the same for any
     /// compression of the content.
     pub fn is_exact(&self) -> bool {
-        self.algorithm != Algorithm::OstreeFile
+        !matches!(self.algorithm, Algorithm::OstreeFile | Algorithm::GoModule)
     }
 
     pub fn algorithm(&self) -> Algorithm {

@@ -1,5 +1,6 @@
 //! The rules that nodes and clients share. This crate does no I/O.
 
+pub mod by_digest;
 pub mod certificates;
 pub mod digest;
 pub mod hashing;

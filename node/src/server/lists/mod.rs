@@ -213,6 +213,7 @@ impl MirroredPath {
             }
             Target::AboveRepo(path) | Target::Registry(path) => Err(unknown_path(&path)),
             Target::Own(_)
+            | Target::ByDigest(_)
             | Target::Foreign(_)
             | Target::MirrorList { .. }
             | Target::Tunnel { .. }

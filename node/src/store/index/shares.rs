@@ -1,5 +1,5 @@
-//! Disk usage by content type: distributions, container images, Python packages and OSTree. The index stores totals
-//! only for the last three. The remainder counts as distributions, which also works for an index written by an earlier
+//! Disk usage by content type: distributions, container images, Python packages, OSTree and content by digest. The index
+//! stores totals for all but the first. The remainder counts as distributions, which also works for an index written by an earlier
 //! version.
 
 use redb::{ReadableTable, Table};
@@ -17,13 +17,16 @@ pub enum UsageCategory {
     Images,
     Python,
     Ostree,
+    /// Models, conda packages, Go modules and whatever else clients request by digest.
+    ByDigest,
 }
 
 /// The content types that have a stored total, with their keys in the index. The keys must never change.
-const COUNTED_CATEGORIES: [(UsageCategory, &str); 3] = [
+const COUNTED_CATEGORIES: [(UsageCategory, &str); 4] = [
     (UsageCategory::Images, "bytes images"),
     (UsageCategory::Python, "bytes python"),
     (UsageCategory::Ostree, "bytes ostree"),
+    (UsageCategory::ByDigest, "bytes by digest"),
 ];
 
 impl UsageCategory {
@@ -34,6 +37,7 @@ impl UsageCategory {
             Self::Images => "images",
             Self::Python => "Python",
             Self::Ostree => "OSTree",
+            Self::ByDigest => "models and modules",
         }
     }
 
@@ -43,6 +47,7 @@ impl UsageCategory {
             Some(Family::Containers) => Self::Images,
             Some(Family::Python) => Self::Python,
             Some(Family::Ostree) => Self::Ostree,
+            Some(Family::ByDigest) => Self::ByDigest,
             _ => Self::Distributions,
         }
     }

@@ -1,12 +1,14 @@
 //! Computes digests incrementally, for every algorithm in [`Algorithm`].
 
 mod filez;
+mod go_module;
 
 use ring::digest::{Context, SHA256, SHA384, SHA512};
 use sha2::digest::DynDigest;
 use sha2::digest::consts::U32;
 
 use self::filez::FilezHasher;
+use self::go_module::GoModuleHasher;
 use crate::digest::{Algorithm, Digest};
 
 /// An incremental hasher for any supported digest algorithm.
@@ -17,6 +19,7 @@ enum State {
     Sha2(Box<Context>),
     Other(Box<dyn DynDigest + Send>),
     Filez(Box<FilezHasher>),
+    GoModule(Box<GoModuleHasher>),
 }
 
 impl DigestHasher {
@@ -29,6 +32,7 @@ impl DigestHasher {
             Algorithm::Sha384 => State::Sha2(Box::new(Context::new(&SHA384))),
             Algorithm::Blake2b256 => State::Other(Box::new(blake2::Blake2b::<U32>::default())),
             Algorithm::OstreeFile => State::Filez(Box::default()),
+            Algorithm::GoModule => State::GoModule(Box::default()),
         })
     }
 
@@ -37,6 +41,7 @@ impl DigestHasher {
             State::Sha2(hasher) => hasher.update(bytes),
             State::Other(hasher) => hasher.update(bytes),
             State::Filez(hasher) => hasher.update(bytes),
+            State::GoModule(hasher) => hasher.update(bytes),
         }
     }
 
@@ -46,6 +51,7 @@ impl DigestHasher {
             State::Sha2(hasher) => hasher.finish().as_ref().into(),
             State::Other(hasher) => hasher.finalize(),
             State::Filez(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
+            State::GoModule(hasher) => hasher.finish().map_or_else(Box::default, |digest| digest.into()),
         }
     }
 }

@@ -1,0 +1,72 @@
+//! Keeps very large files that clients request by digest, such as model weights, from displacing packages.
+
+use std::time::Duration;
+
+use super::eviction::Capacity;
+use super::{Entry, ObjectPlan, Store, UsageCategory};
+use crate::content::KeyHash;
+use crate::fault::{Cause, Fault};
+use crate::os::entropy;
+
+/// A file of up to one part in this many of the cache competes for space like any package.
+const ORDINARY_FILE_DIVISOR: u64 = 100;
+
+/// Larger files also compete like packages while all content by digest stays within one part in this many of the cache.
+const GUARANTEED_SHARE_DIVISOR: u64 = 10;
+
+/// After this long without a request, any object gives way. Otherwise a cache that has once filled with packages could
+/// never store a large model.
+const UNUSED_AFTER: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// The limit on the number of objects that are considered for one file, which bounds memory.
+const MAX_CANDIDATES: usize = 200_000;
+
+/// Returns whether a file of `size` bytes may evict any object, given the bytes that content by digest occupies.
+fn competes_like_a_package(capacity: &Capacity, size: u64, by_digest_bytes: u64) -> bool {
+    size <= capacity.limit / ORDINARY_FILE_DIVISOR
+        || size.saturating_add(by_digest_bytes) <= capacity.limit / GUARANTEED_SHARE_DIVISOR
+}
+
+impl Store {
+    /// If `plan` is a very large file by digest, makes space for it by evicting only other content by digest and unused
+    /// objects. Does nothing for any other download. Blocks.
+    ///
+    /// # Errors
+    /// Fails with `TooLarge`, without evicting anything, if that does not free enough space.
+    pub(super) fn make_space_for_large_file(&self, plan: &ObjectPlan) -> Result<(), Fault> {
+        let is_by_digest = |url: &str| UsageCategory::from_url(url) == UsageCategory::ByDigest;
+        let Some(size) = plan.total.filter(|_| is_by_digest(plan.url.as_str())) else { return Ok(()) };
+        let capacity = self.capacity()?;
+        let stored = self.usage_by_category().into_iter().filter(|(category, _)| *category == UsageCategory::ByDigest);
+        let by_digest_bytes = stored.map(|(_, bytes)| bytes).sum::<u64>() + self.reserved_bytes();
+        let needed = capacity.surplus(size).saturating_sub(self.lock_partials().suspended_bytes());
+        if needed == 0 || size > capacity.largest_fit() || competes_like_a_package(&capacity, size, by_digest_bytes) {
+            return Ok(());
+        }
+        let now = self.0.clock.now();
+        let gives_way = |entry: &Entry| is_by_digest(entry.url.as_str()) || now.since(entry.used_at()) > UNUSED_AFTER;
+        // The walk may visit the whole index, so it runs before the eviction lock is taken.
+        let mut candidates = Vec::new();
+        self.0.index.walk(KeyHash(entropy::random_bytes()), |entry| {
+            if gives_way(&entry) && self.is_evictable(&entry) {
+                candidates.push((entry.used_at(), entry.key, entry.size));
+            }
+            candidates.len() < MAX_CANDIDATES
+        })?;
+        let available: u64 = candidates.iter().map(|(.., size)| size).sum();
+        if available < needed {
+            return Err(Fault::new(Cause::TooLarge { limit: size.saturating_sub(needed - available) }));
+        }
+        candidates.sort_by_key(|(used_at, ..)| *used_at);
+        let mut oldest_first = candidates.into_iter().filter_map(|(_, key, _)| self.0.index.look_up(&key).ok()?);
+        let mut freed = 0;
+        while freed < needed {
+            let _one_at_a_time = self.lock_eviction();
+            match self.evict_selected(needed - freed, |_| Ok(oldest_first.next().into_iter().collect()))? {
+                0 => break,
+                bytes => freed += bytes,
+            }
+        }
+        Ok(())
+    }
+}

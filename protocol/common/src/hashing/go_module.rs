@@ -1,0 +1,318 @@
+//! Computes Go's `h1` digest of a module archive. It is the SHA-256 of a listing with one line, `SHA256  NAME`, for each
+//! file in the ZIP archive, sorted by name.
+//!
+//! The archive is read as a stream, in the order of its local headers, whereas Go follows the central directory at its
+//! end. An archive therefore has a digest only if both describe exactly the same files, and nothing else is in it. ZIP64,
+//! archive comments, and uncompressed files of unannounced length are not supported; Go does not write them for modules
+//! of fewer than 65,535 files. The record layouts are those of PKWARE's APPNOTE.TXT, section 4.3.
+
+use flate2::{Crc, Decompress, FlushDecompress, Status};
+use ring::digest::{Context, SHA256};
+
+use crate::digest::{Algorithm, Digest};
+
+/// Go's limit on the total size of a module's files. It also bounds the work for an archive that unpacks to more.
+const MAX_UNPACKED_BYTES: u64 = 500 * 1024 * 1024;
+
+/// The limit on the total length of the file names, which are kept in memory.
+const MAX_NAME_BYTES: usize = 8 * 1024 * 1024;
+
+const UNPACK_BUFFER_BYTES: usize = 32 * 1024;
+
+const LOCAL_HEADER: &[u8] = b"PK\x03\x04";
+const DATA_DESCRIPTOR: &[u8] = b"PK\x07\x08";
+const CENTRAL_HEADER: &[u8] = b"PK\x01\x02";
+const END_OF_DIRECTORY: &[u8] = b"PK\x05\x06";
+
+const METHOD_STORED: u64 = 0;
+const METHOD_DEFLATED: u64 = 8;
+
+/// The flag that announces a data descriptor, which has the file's checksum and sizes, after its content.
+const HAS_DESCRIPTOR: u64 = 8;
+
+/// A streaming hasher for module archives.
+#[derive(Default)]
+pub(super) struct GoModuleHasher {
+    state: State,
+    /// The number of archive bytes consumed.
+    position: u64,
+    /// The received part of the current header or descriptor.
+    record: Vec<u8>,
+    files: Vec<ArchivedFile>,
+    name_bytes: usize,
+    unpacked_bytes: u64,
+    /// The number of files that the central directory has confirmed, and the offset at which it starts.
+    confirmed: usize,
+    directory_start: Option<u64>,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Record,
+    Content(Box<FileDecoder>),
+    /// The last file's data descriptor must come next.
+    Descriptor,
+    Complete,
+    Broken,
+}
+
+struct ArchivedFile {
+    name: Vec<u8>,
+    /// The offset of the local header.
+    offset: u64,
+    method: u64,
+    has_descriptor: bool,
+    totals: FileTotals,
+    sha256: [u8; 32],
+}
+
+/// The CRC-32, the compressed size and the uncompressed size, which every kind of record has in this order.
+type FileTotals = [u64; 3];
+
+struct FileDecoder {
+    /// The totals are those of the local header until the content has been read.
+    file: ArchivedFile,
+    inflate: Option<Decompress>,
+    compressed_bytes: u64,
+    crc: Crc,
+    sha256: Context,
+}
+
+impl GoModuleHasher {
+    pub(super) fn update(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() && self.consume(&mut bytes).is_some() {}
+        if !bytes.is_empty() {
+            self.state = State::Broken;
+        }
+    }
+
+    /// Returns the digest, or `None` if the input was not a complete and consistent archive.
+    pub(super) fn finish(mut self) -> Option<[u8; 32]> {
+        self.files.sort_by(|a, b| a.name.cmp(&b.name));
+        let has_duplicates = self.files.windows(2).any(|pair| pair[0].name == pair[1].name);
+        if !matches!(self.state, State::Complete) || has_duplicates {
+            return None;
+        }
+        let mut listing = Context::new(&SHA256);
+        for file in &self.files {
+            let hex = Digest::new(Algorithm::Sha256, &file.sha256)?.hex();
+            [hex.as_bytes(), b"  ", &file.name, b"\n"].into_iter().for_each(|part| listing.update(part));
+        }
+        listing.finish().as_ref().try_into().ok()
+    }
+
+    /// Consumes the start of `bytes`. Returns `None`, and leaves the state `Broken`, if the archive is invalid.
+    fn consume(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        let before = bytes.len();
+        let state = std::mem::replace(&mut self.state, State::Broken);
+        self.state = match state {
+            State::Content(decoder) => self.read_content(decoder, bytes)?,
+            State::Record | State::Descriptor => {
+                let missing = record_length(&self.record)? - self.record.len();
+                self.record.extend_from_slice(bytes.split_off(..missing.min(bytes.len()))?);
+                if self.record.len() < record_length(&self.record)? {
+                    state
+                } else {
+                    let record = std::mem::take(&mut self.record);
+                    let offset = self.position + (before - bytes.len()) as u64 - record.len() as u64;
+                    self.read_record(&record, offset, matches!(state, State::Descriptor))?
+                }
+            }
+            State::Complete | State::Broken => return None,
+        };
+        self.position += (before - bytes.len()) as u64;
+        Some(())
+    }
+
+    fn read_record(&mut self, record: &[u8], offset: u64, expects_descriptor: bool) -> Option<State> {
+        match (record.get(..4)?, expects_descriptor) {
+            (DATA_DESCRIPTOR, true) => (self.files.last()?.totals == totals_at(record, 4)?).then_some(State::Record),
+            (LOCAL_HEADER, false) if self.directory_start.is_none() => self.begin_file(record, offset),
+            (CENTRAL_HEADER, false) => {
+                self.directory_start.get_or_insert(offset);
+                let file = self.files.get(self.confirmed)?;
+                self.confirmed += 1;
+                let is_same = record.get(46..46 + length_at(record, 28)?)? == file.name
+                    && (number_at(record, 8, 2)? & HAS_DESCRIPTOR != 0) == file.has_descriptor
+                    && (number_at(record, 10, 2)?, number_at(record, 42, 4)?) == (file.method, file.offset)
+                    && totals_at(record, 16)? == file.totals;
+                is_same.then_some(State::Record)
+            }
+            (END_OF_DIRECTORY, false) => {
+                let start = self.directory_start?;
+                let is_same = self.confirmed == self.files.len()
+                    && length_at(record, 10)? == self.confirmed
+                    && (number_at(record, 12, 4)?, number_at(record, 16, 4)?) == (offset - start, start)
+                    && length_at(record, 20)? == 0;
+                is_same.then_some(State::Complete)
+            }
+            _ => None,
+        }
+    }
+
+    fn begin_file(&mut self, header: &[u8], offset: u64) -> Option<State> {
+        let name = header.get(30..30 + length_at(header, 26)?)?.to_vec();
+        self.name_bytes += name.len();
+        if name.contains(&b'\n') || self.name_bytes > MAX_NAME_BYTES || self.files.len() >= usize::from(u16::MAX) {
+            return None;
+        }
+        let (has_descriptor, method) = (number_at(header, 6, 2)? & HAS_DESCRIPTOR != 0, number_at(header, 8, 2)?);
+        let inflate = match method {
+            METHOD_DEFLATED => Some(Decompress::new(false)),
+            METHOD_STORED => None,
+            _ => return None,
+        };
+        let file =
+            ArchivedFile { name, offset, method, has_descriptor, totals: totals_at(header, 14)?, sha256: [0; 32] };
+        let decoder =
+            FileDecoder { file, inflate, compressed_bytes: 0, crc: Crc::new(), sha256: Context::new(&SHA256) };
+        Some(State::Content(Box::new(decoder)))
+    }
+
+    /// Unpacks and hashes one buffer of the current file.
+    fn read_content(&mut self, mut decoder: Box<FileDecoder>, bytes: &mut &[u8]) -> Option<State> {
+        let mut buffer = [0; UNPACK_BUFFER_BYTES];
+        let (consumed, unpacked, has_ended) = match &mut decoder.inflate {
+            Some(inflate) => {
+                let (total_in, total_out) = (inflate.total_in(), inflate.total_out());
+                let status = inflate.decompress(bytes, &mut buffer, FlushDecompress::None).ok()?;
+                let consumed = usize::try_from(inflate.total_in() - total_in).ok()?;
+                let unpacked = &buffer[..usize::try_from(inflate.total_out() - total_out).ok()?];
+                (consumed, unpacked, status == Status::StreamEnd)
+            }
+            None => {
+                let remaining = usize::try_from(decoder.file.totals[1] - decoder.compressed_bytes).ok()?;
+                let consumed = remaining.min(bytes.len());
+                (consumed, &bytes[..consumed], consumed == remaining)
+            }
+        };
+        self.unpacked_bytes += unpacked.len() as u64;
+        let is_stuck = consumed == 0 && unpacked.is_empty() && !has_ended;
+        if is_stuck || self.unpacked_bytes > MAX_UNPACKED_BYTES {
+            return None;
+        }
+        decoder.compressed_bytes += consumed as u64;
+        decoder.crc.update(unpacked);
+        decoder.sha256.update(unpacked);
+        *bytes = &bytes[consumed..];
+        if has_ended { self.end_file(*decoder) } else { Some(State::Content(decoder)) }
+    }
+
+    fn end_file(&mut self, FileDecoder { file, compressed_bytes, crc, sha256, .. }: FileDecoder) -> Option<State> {
+        let totals = [crc.sum().into(), compressed_bytes, crc.amount().into()];
+        let next = match file.has_descriptor {
+            true => State::Descriptor,
+            false => (file.totals == totals).then_some(State::Record)?,
+        };
+        self.files.push(ArchivedFile { totals, sha256: sha256.finish().as_ref().try_into().ok()?, ..file });
+        Some(next)
+    }
+}
+
+/// Returns the length of the record that starts with `start`, as far as these bytes show it. Returns `None` if the
+/// signature is unknown.
+fn record_length(start: &[u8]) -> Option<usize> {
+    let (fixed, length_fields): (usize, &[usize]) = match start.get(..4) {
+        None => return Some(4),
+        Some(LOCAL_HEADER) => (30, &[26, 28]),
+        Some(DATA_DESCRIPTOR) => (16, &[]),
+        Some(CENTRAL_HEADER) => (46, &[28, 30, 32]),
+        Some(END_OF_DIRECTORY) => (22, &[]),
+        Some(_) => return None,
+    };
+    Some(fixed + length_fields.iter().filter_map(|at| length_at(start, *at)).sum::<usize>())
+}
+
+/// Reads a little-endian number of `width` bytes.
+fn number_at(record: &[u8], at: usize, width: usize) -> Option<u64> {
+    Some(record.get(at..at + width)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+}
+
+fn length_at(record: &[u8], at: usize) -> Option<usize> {
+    usize::try_from(number_at(record, at, 2)?).ok()
+}
+
+fn totals_at(record: &[u8], at: usize) -> Option<FileTotals> {
+    Some([number_at(record, at, 4)?, number_at(record, at + 4, 4)?, number_at(record, at + 8, 4)?])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{self, Cursor, Read};
+
+    use zip::CompressionMethod::{Deflated, Stored};
+    use zip::ZipWriter;
+    use zip::write::SimpleFileOptions;
+
+    use super::*;
+    use crate::hashing::digest_of;
+
+    const FILES: [(&str, &str); 3] = [("m@v1/b.go", "package m\n"), ("m@v1/empty", ""), ("m@v1/a", "aaaaaaaaaaaaaaaa")];
+
+    fn write_files<W: io::Write + io::Seek>(mut archive: ZipWriter<W>, method: zip::CompressionMethod) -> W {
+        for (name, content) in FILES {
+            archive.start_file(name, SimpleFileOptions::default().compression_method(method)).unwrap();
+            io::copy(&mut content.as_bytes(), &mut archive).unwrap();
+        }
+        archive.finish().unwrap()
+    }
+
+    fn hash_in_pieces(archive: &[u8], piece: usize) -> Option<[u8; 32]> {
+        let mut hasher = GoModuleHasher::default();
+        archive.chunks(piece).for_each(|bytes| hasher.update(bytes));
+        hasher.finish()
+    }
+
+    /// Computes the digest as Go does: from the files that the central directory lists.
+    fn reference_digest(archive: &[u8]) -> Option<[u8; 32]> {
+        let mut archive = zip::ZipArchive::new(Cursor::new(archive)).ok()?;
+        let mut names: Vec<_> = archive.file_names().map(str::to_owned).collect();
+        names.sort();
+        let mut listing = String::new();
+        for name in names {
+            let mut content = Vec::new();
+            archive.by_name(&name).ok()?.read_to_end(&mut content).ok()?;
+            listing += &format!("{}  {name}\n", digest_of(Algorithm::Sha256, &content)?.hex());
+        }
+        digest_of(Algorithm::Sha256, listing.as_bytes())?.bytes().try_into().ok()
+    }
+
+    #[test]
+    fn digest_is_independent_of_compression_descriptors_and_chunking() {
+        let archives = [
+            write_files(ZipWriter::new(Cursor::new(Vec::new())), Stored).into_inner(),
+            write_files(ZipWriter::new(Cursor::new(Vec::new())), Deflated).into_inner(),
+            write_files(ZipWriter::new_stream(Vec::new()), Deflated).into_inner(),
+        ];
+        let expected = reference_digest(&archives[0]).unwrap();
+        for archive in &archives {
+            for piece in [1, 7, usize::MAX] {
+                assert_eq!(hash_in_pieces(archive, piece), Some(expected), "pieces of {piece} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn damaged_archive_never_verifies_with_other_files() {
+        let archive = write_files(ZipWriter::new_stream(Vec::new()), Deflated).into_inner();
+        let expected = reference_digest(&archive);
+        for at in 0..archive.len() {
+            assert_eq!(hash_in_pieces(&archive[..at], 50), None, "cut at {at}");
+            let mut damaged = archive.clone();
+            damaged[at] ^= 2;
+            if hash_in_pieces(&damaged, 50) == expected {
+                assert!(reference_digest(&damaged).is_none_or(|other| Some(other) == expected), "byte {at}");
+            }
+        }
+        assert_eq!(hash_in_pieces(&archive.repeat(2), 50), None, "a second archive follows");
+    }
+
+    #[test]
+    fn archive_that_unpacks_beyond_the_limit_has_no_digest() {
+        let archive = write_files(ZipWriter::new_stream(Vec::new()), Deflated).into_inner();
+        let mut hasher = GoModuleHasher { unpacked_bytes: MAX_UNPACKED_BYTES - 5, ..GoModuleHasher::default() };
+        hasher.update(&archive);
+        assert!(hasher.files.is_empty() && hasher.finish().is_none());
+    }
+}

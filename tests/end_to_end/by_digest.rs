@@ -1,0 +1,143 @@
+//! The node's side of `GET /by-digest/ALGORITHM:HEX/HOST/PATH`.
+
+use std::thread;
+
+use imirror_tests::http::Response;
+use imirror_tests::node::{Node, free_port};
+use imirror_tests::origin::{Misbehaviour, Origin, Page};
+use imirror_tests::tls::Authority;
+use imirror_tests::{content, sha256};
+use tempfile::NamedTempFile;
+
+use super::site::{live_node_count, start_member};
+
+/// An HTTPS server, and a site of nodes that trust it.
+struct Setting {
+    origin: Origin,
+    nodes: Vec<Node>,
+    _bundle: NamedTempFile,
+}
+
+impl Setting {
+    fn start(nodes: usize, cache_size: &str) -> Self {
+        let (authority, bundle) = (Authority::default(), NamedTempFile::new().unwrap());
+        std::fs::write(bundle.path(), authority.pem()).unwrap();
+        let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
+        let addresses: Vec<_> = (0..nodes).map(|_| free_port()).collect();
+        let start = |index| {
+            let mut node = start_member(index, &addresses, &[origin.address()], "")
+                .with_variable("SSL_CERT_FILE", bundle.path().to_str().unwrap())
+                .with_variable("IMIRROR_CACHE_SIZE", cache_size);
+            node.run();
+            node
+        };
+        let started: Vec<_> = (0..nodes).map(start).collect();
+        started.iter().for_each(|node| node.wait_for(|| nodes == 1 || live_node_count(node) == nodes));
+        Self { origin, nodes: started, _bundle: bundle }
+    }
+
+    /// Requests the digest of `body` from a node, and claims that it is at `path`.
+    fn get(&self, node: usize, body: &[u8], path: &str, headers: &[&str]) -> Response {
+        let target = format!("/by-digest/sha256:{}/{}{path}", sha256(body), self.origin.address());
+        self.nodes[node].request("GET", &target, &self.nodes[node].address(), headers)
+    }
+
+    #[track_caller]
+    fn assert_delivers(&self, node: usize, body: &[u8], path: &str) {
+        let response = self.get(node, body, path, &[]);
+        assert!(response.complete && response.body == body, "{} with {} bytes", response.status, response.body.len());
+    }
+}
+
+#[test]
+fn content_is_fetched_once_for_the_site_whatever_url_is_claimed() {
+    let (setting, body) = (Setting::start(2, "1GiB"), content(1, 400_000));
+    let origin = &setting.origin;
+    origin.put("/model", Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(origin.url("/blob"))));
+    origin.put("/blob", Page::new(body.clone()).with_header("Cache-Control: private"));
+    assert!(setting.get(0, &body, "/model", &["Authorization: Bearer secret"]).body == body);
+    assert!(!origin.requests("/model")[0].headers.contains_key("authorization"));
+    setting.assert_delivers(1, &body, "/model");
+    setting.nodes[0].wait_for(|| setting.get(0, &body, "/copy", &["Cache-Control: only-if-cached"]).status == 200);
+    setting.nodes[1].wait_for(|| setting.get(1, &body, "/other", &["Cache-Control: only-if-cached"]).status == 200);
+    assert_eq!(origin.sent("/blob"), body.len());
+}
+
+#[test]
+fn claimed_url_never_becomes_a_name_of_the_content() {
+    let (setting, planted, genuine) = (Setting::start(1, "1GiB"), content(1, 50_000), content(2, 50_000));
+    let package = "/pool/tool_1.0_all.deb";
+    setting.origin.put("/planted", Page::new(planted.clone()));
+    setting.origin.put(package, Page::new(genuine.clone()));
+    setting.assert_delivers(0, &planted, "/planted");
+    setting.assert_delivers(0, &planted, package);
+    assert!(setting.nodes[0].get(&setting.origin.url(package)).body == genuine);
+}
+
+#[test]
+fn wrong_url_that_stalls_does_not_fail_a_client_with_the_right_one() {
+    for nodes in [1, 2] {
+        let (setting, body) = (Setting::start(nodes, "1GiB"), content(1, 900_000));
+        let origin = &setting.origin;
+        origin.put("/wrong", Page::new(content(2, 900_000)).with_misbehaviour(Misbehaviour::StallAt(600_000)));
+        origin.put("/right", Page::new(body.clone()));
+        thread::scope(|scope| {
+            scope.spawn(|| setting.get(0, &body, "/wrong", &[]));
+            setting.nodes[0].wait_for(|| setting.nodes[0].status()["downloads"][0].is_object());
+            setting.assert_delivers(nodes - 1, &body, "/right");
+            origin.release();
+        });
+    }
+}
+
+#[test]
+fn content_that_does_not_match_is_neither_completed_nor_stored() {
+    let (setting, body) = (Setting::start(1, "1GiB"), content(1, 300_000));
+    setting.origin.put("/model", Page::new(content(2, 300_000)));
+    for _ in 0..3 {
+        let response = setting.get(0, &body, "/model", &[]);
+        assert!(response.status != 200 || !response.complete);
+    }
+    assert!(setting.nodes[0].objects().is_empty());
+    setting.origin.put("/model", Page::new(body.clone()));
+    setting.assert_delivers(0, &body, "/model");
+}
+
+#[test]
+fn malformed_requests_and_forbidden_destinations_are_refused() {
+    let node = Node::start(&[], "");
+    let status = |method: &str, target: &str| node.request(method, target, &node.address(), &[]).status;
+    let digest = format!("sha256:{}", sha256(b""));
+    for rest in ["/", "/sha3:00/example.org/a", "/sha256:xyz/example.org/a", &format!("/{digest}/example.org/a?b")] {
+        assert_eq!(status("GET", &format!("/by-digest{rest}")), 400, "{rest}");
+    }
+    let not_allowed = format!("/by-digest/{digest}/{}/a", free_port());
+    assert_eq!((status("GET", &not_allowed), status("PUT", &not_allowed)), (403, 405));
+}
+
+#[test]
+fn large_files_displace_each_other_but_not_packages() {
+    const MIB: usize = 1 << 20;
+    let setting = Setting::start(1, "10MiB");
+    let (origin, node) = (&setting.origin, &setting.nodes[0]);
+    let packages: Vec<_> = (0..5).map(|number| format!("/pool/p{number}_1_all.deb")).collect();
+    for (seed, path) in (0..).zip(&packages) {
+        origin.put(path, Page::new(content(seed, MIB)));
+        assert_eq!(node.get(&origin.url(path)).status, 200);
+    }
+    node.wait_for_objects(5);
+    for (seed, size) in [(10, 4 * MIB), (11, 7 * MIB), (12, 12 * MIB)] {
+        origin.put("/model", Page::new(content(seed, size)));
+        setting.assert_delivers(0, &content(seed, size), "/model");
+        node.wait_for_objects(6);
+    }
+    let replacement = content(13, 4 * MIB);
+    origin.put("/model", Page::new(replacement.clone()));
+    node.wait_for(|| {
+        setting.assert_delivers(0, &replacement, "/model");
+        setting.get(0, &replacement, "/model", &["Cache-Control: only-if-cached"]).status == 200
+    });
+    for path in &packages {
+        assert_eq!(node.get_with(&origin.url(path), &["Cache-Control: only-if-cached"]).status, 200, "{path}");
+    }
+}
