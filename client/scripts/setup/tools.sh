@@ -19,6 +19,10 @@ add_tool containerd /usr/bin/containerd /usr/local/bin/containerd
 add_tool docker /usr/bin/dockerd /usr/sbin/dockerd /usr/local/bin/dockerd
 add_tool pip
 add_tool uv
+add_tool conda /opt/conda/bin/conda /usr/bin/conda
+add_tool pixi /usr/bin/pixi /usr/local/bin/pixi
+add_tool go /usr/bin/go /usr/local/go/bin/go
+add_tool huggingface
 add_tool flatpak /var/lib/flatpak/repo/config
 add_tool ostree /etc/ostree/remotes.d
 

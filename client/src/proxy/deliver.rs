@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use imirror_common::by_digest::DigestRequest;
 use imirror_common::digest::Digest;
 use imirror_common::privacy::is_private;
 use imirror_common::url::Url;
@@ -41,6 +42,14 @@ pub(super) struct Content {
 }
 
 impl Content {
+    /// Returns content that a node finds by its digest alone. The adapter must have learnt the digest without
+    /// credentials, which shows that the path is public.
+    pub(super) fn by_digest(digest: Digest, url: Url) -> Self {
+        let request = DigestRequest { digest, url };
+        let (node_path, DigestRequest { digest, url }) = (request.path_on_node(), request);
+        Self { repository_length: url.as_str().len() - url.path_and_query().len() + 1, digest, url, node_path }
+    }
+
     fn is_private(&self) -> bool {
         let url = self.url.as_str();
         self.url.query().is_some() || is_private(url.get(..self.repository_length).unwrap_or(url))

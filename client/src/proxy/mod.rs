@@ -46,6 +46,9 @@ const MAX_BUFFERED_BYTES: usize = 160 * 1024 * 1024;
 /// Maximum number of requests that run without a tool waiting for them.
 const MAX_BACKGROUND_REQUESTS: usize = 4;
 
+/// The host of the Hugging Face Hub.
+pub(crate) const HUGGINGFACE_HUB: &str = "huggingface.co";
+
 /// A request from a tool.
 type Request = http::Request<hyper::body::Incoming>;
 
@@ -59,6 +62,8 @@ struct Settings {
     /// The TLS configuration, if it is not to be built from the machine's trust store.
     tls: Option<Arc<ClientConfig>>,
     node_timeout: Duration,
+    /// The `HOST[:PORT]` of the Hugging Face Hub.
+    hub: String,
 }
 
 impl Settings {
@@ -70,6 +75,7 @@ impl Settings {
             upstream_proxies: http_client::upstream_proxies_of_machine(),
             tls: None,
             node_timeout: NODE_TIMEOUT,
+            hub: HUGGINGFACE_HUB.to_owned(),
         }
     }
 }
@@ -79,6 +85,7 @@ struct Proxy {
     http: HttpClient,
     nodes: Arc<NodeChoice>,
     node_timeout: Duration,
+    hub: String,
     tokens: RegistryTokens,
     digests: KnownDigests,
     pages: PageCache,
@@ -95,6 +102,7 @@ impl Proxy {
             http: HttpClient::new(Connector::new(settings.upstream_proxies, settings.tls, nodes.clone())),
             nodes,
             node_timeout: settings.node_timeout,
+            hub: settings.hub,
             tokens: RegistryTokens::default(),
             digests: KnownDigests::default(),
             pages: PageCache::new(settings.cache_dir),

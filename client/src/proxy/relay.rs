@@ -13,7 +13,6 @@ use super::{Proxy, Request};
 
 /// Sends a tool's request to the origin's HTTPS `url`, with its method, credentials and body. Redirects are not
 /// followed. A node sees at most the encrypted connection.
-#[cfg_attr(not(test), expect(dead_code, reason = "no adapter relays whole requests yet"))]
 pub(super) async fn relay(proxy: &Proxy, request: Request, url: &Url) -> Result<UpstreamResponse, Failure> {
     if !url.is_https() {
         return Err(Failure::declined("credentials are relayed only over HTTPS"));

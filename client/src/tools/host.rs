@@ -36,6 +36,11 @@ pub(super) trait Host {
 
     fn is_listening(&self, address: &str) -> bool;
 
+    /// Returns the absolute directories in the caller's `PATH`.
+    fn search_path(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Starts the local proxy on a free port.
     fn start_temporary_proxy(&self) -> Result<RunningProxy>;
 }
@@ -62,6 +67,11 @@ pub(super) struct RunningProxy {
 pub(super) struct SystemHost;
 
 impl Host for SystemHost {
+    fn search_path(&self) -> Vec<String> {
+        let path = std::env::var("PATH").unwrap_or_default();
+        path.split(':').filter(|directory| directory.starts_with('/')).map(str::to_owned).collect()
+    }
+
     fn run(&self, command: &[&str]) -> Result<String> {
         let (program, arguments) = command.split_first().context("the command is empty")?;
         let child = Command::new(program)

@@ -9,6 +9,7 @@ pub(crate) mod commands;
 mod environment;
 mod formats;
 mod host;
+mod installations;
 mod inventory;
 mod journal;
 mod machine;
@@ -20,8 +21,11 @@ mod setup;
 mod units;
 mod verify;
 
+mod conda;
 mod containerd;
 mod docker;
+mod go;
+mod huggingface;
 mod pip;
 mod podman;
 mod registries;
@@ -43,6 +47,10 @@ const TOOLS: &[&dyn Tool] = &[
     &docker::Docker,
     &pip::Pip,
     &uv::Uv,
+    &conda::Conda,
+    &conda::Pixi,
+    &go::Go,
+    &huggingface::HuggingFace,
     &remotes::FLATPAK,
     &remotes::OSTREE,
 ];

@@ -65,6 +65,11 @@ impl Plan {
         self.probes.push(Probe { name: name.into(), path: path.into() });
     }
 
+    /// Adds a probe that tests whether the node accepts requests by digest for content from `host`.
+    pub(super) fn probe_by_digest(&mut self, name: String, host: &str) {
+        self.probe(name, format!("/by-digest/sha256:{}/{host}/", "0".repeat(64)));
+    }
+
     pub(super) fn skip(&mut self, subject: impl Display, reason: impl Display) {
         self.skipped.push(format!("{subject}: {reason:#}"));
     }

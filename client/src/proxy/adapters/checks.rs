@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
-use http::{HeaderValue, StatusCode};
+use http::header::CACHE_CONTROL;
+use http::{HeaderMap, HeaderValue, StatusCode};
+use imirror_common::by_digest::DigestRequest;
 use imirror_common::privacy::is_private;
 
 use super::{Adapter, Port, is_download, origin_url, path_and_query};
@@ -27,15 +29,31 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         let text = concat!("imirror local proxy ", env!("CARGO_PKG_VERSION"), "\n");
         return response::document(HeaderValue::from_static("text/plain"), text.into());
     };
-    let result = match path == "/v2/" || origin_url(path).is_some_and(|url| !is_private(url.as_str())) {
-        true => request_from_node(&proxy, None, path, forwarded_headers(request.headers())).await,
-        false => Err(Failure::declined("this URL is never sent to a node")),
-    };
+    let result = check_node(&proxy, path, forwarded_headers(request.headers())).await;
     let (status, header, text) = match result {
-        Ok((node, _)) => (StatusCode::OK, SOURCE, format!("node {}", node.address())),
+        Ok(source) => (StatusCode::OK, SOURCE, source),
         Err(failure) => (StatusCode::BAD_GATEWAY, ERROR, failure.to_string()),
     };
     let mut response = response::empty(status);
     response.headers_mut().insert(header, header_text(&text));
     response
+}
+
+/// Returns the value for the [`SOURCE`] header if the node serves `path`.
+async fn check_node(proxy: &Proxy, path: &str, mut headers: HeaderMap) -> Result<String, Failure> {
+    let is_by_digest = path.strip_prefix("/by-digest").is_some_and(|rest| DigestRequest::parse(rest).is_ok());
+    if is_by_digest {
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("only-if-cached"));
+    } else if path != "/v2/" && origin_url(path).is_none_or(|url| is_private(url.as_str())) {
+        return Err(Failure::declined("this URL is never sent to a node"));
+    }
+    match request_from_node(proxy, None, path, headers).await {
+        Ok((node, _)) => Ok(format!("node {}", node.address())),
+        Err(failure) => match failure.status().filter(|_| is_by_digest) {
+            // The node has understood the request, and merely lacks the content.
+            Some(StatusCode::GATEWAY_TIMEOUT) => Ok("node".to_owned()),
+            Some(StatusCode::BAD_REQUEST) => Err(Failure::declined("the node is too old to cache this; upgrade it")),
+            _ => Err(failure),
+        },
+    }
 }

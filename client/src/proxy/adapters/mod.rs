@@ -2,21 +2,36 @@
 //! to the origin. To add an ecosystem, add its file and a line in `ADAPTERS`.
 
 mod checks;
+mod conda;
+mod go;
+mod huggingface;
 mod images;
 mod ostree;
 mod python;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http::{Method, StatusCode};
+use http::header::RANGE;
+use http::{HeaderMap, Method, StatusCode};
 use imirror_common::url::Url;
 
+use super::deliver::{Content, deliver, is_deliverable};
+use super::failure::Failure;
 use super::response::{self, Response};
 use super::{Proxy, Request};
 
 /// The first adapter that claims a request handles it.
-const ADAPTERS: [Adapter; 4] = [checks::ADAPTER, images::ADAPTER, ostree::ADAPTER, python::ADAPTER];
+const ADAPTERS: &[Adapter] = &[
+    checks::ADAPTER,
+    conda::ADAPTER,
+    go::ADAPTER,
+    huggingface::ADAPTER,
+    images::ADAPTER,
+    ostree::ADAPTER,
+    python::ADAPTER,
+];
 
 /// The ports with their names, in the order of the socket unit's `ListenStream=` lines.
 const PORTS: [(Port, &str); 2] = [(Port::Main, "main"), (Port::HuggingFace, "huggingface")];
@@ -46,12 +61,34 @@ struct Adapter {
 }
 
 pub(super) async fn handle(proxy: Arc<Proxy>, port: Port, request: Request) -> Response {
-    let adapter = ADAPTERS.into_iter().find(|adapter| adapter.port == port && (adapter.claims)(&request));
+    let adapter = ADAPTERS.iter().find(|adapter| adapter.port == port && (adapter.claims)(&request));
     match adapter {
         Some(adapter) => (adapter.handle)(proxy, request).await,
         None if is_download(&request) => response::empty(StatusCode::NOT_FOUND),
         None => response::empty(StatusCode::METHOD_NOT_ALLOWED),
     }
+}
+
+/// Delivers `content`. If there is none or its delivery fails, redirects the tool to the origin's `url`, unless the tool
+/// is resuming a download: the start that it already has may be forged, and the origin would let it keep that.
+async fn deliver_or_redirect(
+    proxy: &Arc<Proxy>,
+    request: &Request,
+    url: &Url,
+    content: Result<Content, Failure>,
+) -> Response {
+    let is_resuming = is_deliverable(request) && request.headers().contains_key(RANGE);
+    match async { deliver(proxy, request, content?).await }.await {
+        Ok(response) => response,
+        Err(failure) if is_resuming => failure.into_response(url, StatusCode::BAD_GATEWAY),
+        Err(failure) => failure.into_redirect(url),
+    }
+}
+
+/// Downloads a file of up to `max_bytes` from its origin, without credentials.
+async fn fetch_small_file(proxy: &Proxy, url: &Url, max_bytes: usize) -> Result<Bytes, Failure> {
+    let response = proxy.http.fetch(Method::GET, url, HeaderMap::new()).await?;
+    response.require(StatusCode::OK).await?.body.read_to_end(max_bytes, &proxy.memory).await
 }
 
 fn is_download(request: &Request) -> bool {

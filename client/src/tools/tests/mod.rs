@@ -2,6 +2,7 @@
 
 mod failures;
 mod images;
+mod languages;
 mod migration;
 mod python;
 mod remotes;

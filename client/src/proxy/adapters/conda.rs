@@ -1,0 +1,209 @@
+//! Public conda channels, under `/conda/HOST/CHANNEL/`. A request for a package has no digest, so the adapter looks it
+//! up in the channel's index: in the shard for the package's name (CEP 16), or else in the whole `repodata.json`.
+//!
+//! Every other request is redirected to the channel.
+
+use std::collections::{HashMap, VecDeque};
+use std::fmt;
+use std::io::{self, BufReader, Read};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use imirror_common::digest::{Algorithm, Digest};
+use imirror_common::redirect::resolve_reference;
+use imirror_common::url::Url;
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+use serde::de::{self, DeserializeOwned, Deserializer, Visitor};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::{Adapter, Port, deliver_or_redirect, fetch_small_file, is_download, length_without, path_and_query};
+use crate::proxy::deliver::{Content, is_deliverable};
+use crate::proxy::failure::{Failure, FailureKind};
+use crate::proxy::response::{self, Response};
+use crate::proxy::{Proxy, Request};
+
+pub(super) const ADAPTER: Adapter = Adapter {
+    port: Port::Main,
+    claims: |request| is_download(request) && request.uri().path().starts_with("/conda/"),
+    handle: |proxy, request| Box::pin(handle(proxy, request)),
+};
+
+const MAX_PACKED_BYTES: usize = 32 * 1024 * 1024;
+const MAX_UNPACKED_BYTES: u64 = 256 * 1024 * 1024;
+
+/// How long an index is reused, which covers one installation. A package that it lacks makes it load again at once.
+const INDEX_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Two channels, each with the directories for this platform and for `noarch`.
+const MAX_INDEXES: usize = 4;
+
+/// The recently loaded indexes. The lock is held while one loads, so that parallel downloads share it.
+static INDEXES: Mutex<VecDeque<Arc<LoadedIndex>>> = Mutex::const_new(VecDeque::new());
+
+struct LoadedIndex {
+    directory: Url,
+    loaded_at: Instant,
+    index: Index,
+}
+
+enum Index {
+    Sharded(ShardIndex),
+    Whole(Repodata),
+}
+
+#[derive(Deserialize)]
+struct ShardIndex {
+    info: ShardInfo,
+    /// The digest of each package name's shard, after which the shard is named.
+    shards: HashMap<Box<str>, Sha256>,
+}
+
+#[derive(Deserialize)]
+struct ShardInfo {
+    shards_base_url: String,
+}
+
+/// The packages of a directory or of one shard, by file name.
+#[derive(Deserialize)]
+struct Repodata {
+    #[serde(default)]
+    packages: HashMap<Box<str>, PackageRecord>,
+    #[serde(default, rename = "packages.conda")]
+    conda_packages: HashMap<Box<str>, PackageRecord>,
+}
+
+#[derive(Deserialize)]
+struct PackageRecord {
+    sha256: Option<Sha256>,
+}
+
+/// A SHA-256 digest, which is hexadecimal in JSON and binary in MessagePack.
+struct Sha256(Digest);
+
+async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
+    let location = path_and_query(&request).strip_prefix("/conda/");
+    let Some(url) = location.and_then(|location| Url::parse(&format!("https://{location}")).ok()) else {
+        return response::empty(StatusCode::NOT_FOUND);
+    };
+    let is_package = [".conda", ".tar.bz2"].iter().any(|suffix| url.path().ends_with(suffix));
+    // A path that starts with `/t/` contains a token.
+    if !is_package || url.path().starts_with("/t/") || !is_deliverable(&request) {
+        return Failure::declined("only whole public packages are cached").into_redirect(&url);
+    }
+    let content = find_digest(&proxy, &url).await.map(|digest| Content {
+        repository_length: length_without(&url, 1),
+        ..Content::by_digest(digest, url.clone())
+    });
+    deliver_or_redirect(&proxy, &request, &url, content).await
+}
+
+async fn find_digest(proxy: &Proxy, package: &Url) -> Result<Digest, Failure> {
+    let (now, directory) = (Instant::now(), sibling(package, "./")?);
+    let file = percent_decode_str(package.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
+    for max_age in [INDEX_LIFETIME, Duration::ZERO] {
+        let is_fresh = |index: &LoadedIndex| now.saturating_duration_since(index.loaded_at) <= max_age;
+        if let Some(digest) = load_index(proxy, &directory, is_fresh).await?.digest_of(proxy, &file).await? {
+            return Ok(digest);
+        }
+    }
+    Err(Failure::declined("the channel's index lists no SHA-256 for this package"))
+}
+
+async fn load_index(
+    proxy: &Proxy,
+    directory: &Url,
+    is_fresh: impl Fn(&LoadedIndex) -> bool,
+) -> Result<Arc<LoadedIndex>, Failure> {
+    let mut indexes = INDEXES.lock().await;
+    if let Some(index) = indexes.iter().find(|index| index.directory == *directory && is_fresh(index)) {
+        return Ok(index.clone());
+    }
+    indexes.retain(|index| index.directory != *directory && index.loaded_at.elapsed() < INDEX_LIFETIME);
+    indexes.truncate(MAX_INDEXES - 1);
+    let index = match fetch_packed(proxy, &sibling(directory, "repodata_shards.msgpack.zst")?).await {
+        Err(failure) if failure.status().is_some() => {
+            Index::Whole(fetch_packed(proxy, &sibling(directory, "repodata.json.zst")?).await?)
+        }
+        shards => Index::Sharded(shards?),
+    };
+    let index = Arc::new(LoadedIndex { directory: directory.clone(), loaded_at: Instant::now(), index });
+    indexes.push_front(index.clone());
+    Ok(index)
+}
+
+impl LoadedIndex {
+    async fn digest_of(&self, proxy: &Proxy, file: &str) -> Result<Option<Digest>, Failure> {
+        let sharded = match &self.index {
+            Index::Whole(repodata) => return Ok(repodata.digest_of(file)),
+            Index::Sharded(sharded) => sharded,
+        };
+        // The file name is `NAME-VERSION-BUILD.SUFFIX`.
+        let Some(Sha256(shard)) = file.rsplitn(3, '-').nth(2).and_then(|name| sharded.shards.get(name)) else {
+            return Ok(None);
+        };
+        let base = Some(sharded.info.shards_base_url.trim_end_matches('/')).filter(|base| !base.is_empty());
+        let url = sibling(&self.directory, &format!("{}/{}.msgpack.zst", base.unwrap_or("."), shard.hex()))?;
+        Ok(fetch_packed::<Repodata>(proxy, &url).await?.digest_of(file))
+    }
+}
+
+impl Repodata {
+    fn digest_of(&self, file: &str) -> Option<Digest> {
+        let record = self.conda_packages.get(file).or_else(|| self.packages.get(file))?;
+        record.sha256.as_ref().map(|Sha256(digest)| digest.clone())
+    }
+}
+
+fn sibling(url: &Url, reference: &str) -> Result<Url, Failure> {
+    let resolved = resolve_reference(url, reference).filter(Url::is_https);
+    resolved.ok_or_else(|| Failure::declined("the channel's index is not available over HTTPS"))
+}
+
+/// Downloads and parses a `.json.zst` or `.msgpack.zst` file.
+async fn fetch_packed<T: DeserializeOwned + Send + 'static>(proxy: &Proxy, url: &Url) -> Result<T, Failure> {
+    let (packed, is_json) = (fetch_small_file(proxy, url, MAX_PACKED_BYTES).await?, url.path().ends_with(".json.zst"));
+    let permit = proxy.parsing.clone().acquire_owned().await;
+    let parsed = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        parse_packed(&packed, is_json)
+    });
+    let parsed = parsed.await.unwrap_or_else(|error| Err(error.into()));
+    parsed.map_err(|error| Failure::caused_by(FailureKind::InvalidContent, format!("cannot parse {url}"), &error))
+}
+
+fn parse_packed<T: DeserializeOwned>(packed: &Bytes, is_json: bool) -> io::Result<T> {
+    let unpacked = BufReader::new(zstd::Decoder::with_buffer(&packed[..])?.take(MAX_UNPACKED_BYTES));
+    if is_json {
+        Ok(serde_json::from_reader(unpacked)?)
+    } else {
+        rmp_serde::from_read(unpacked).map_err(io::Error::other)
+    }
+}
+
+impl<'de> Deserialize<'de> for Sha256 {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Sha256Visitor)
+    }
+}
+
+struct Sha256Visitor;
+
+impl Visitor<'_> for Sha256Visitor {
+    type Value = Sha256;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a SHA-256 digest")
+    }
+
+    fn visit_str<E: de::Error>(self, hex: &str) -> Result<Sha256, E> {
+        Digest::from_hex(Algorithm::Sha256, hex).map(Sha256).ok_or_else(|| E::invalid_length(hex.len(), &self))
+    }
+
+    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Sha256, E> {
+        Digest::new(Algorithm::Sha256, bytes).map(Sha256).ok_or_else(|| E::invalid_length(bytes.len(), &self))
+    }
+}

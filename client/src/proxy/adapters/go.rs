@@ -1,0 +1,54 @@
+//! Go modules, under `/go/CHECKSUM-HOST/PROXY-HOST/`. The checksum database gives the digest of a module's archive.
+//!
+//! Every other request, and every failure, gets 404. `go` then tries the next entry in `GOPROXY`.
+
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use http::StatusCode;
+use imirror_common::digest::{Algorithm, Digest};
+use imirror_common::url::Url;
+
+use super::{Adapter, Port, fetch_small_file, is_download};
+use crate::proxy::deliver::{Content, deliver};
+use crate::proxy::failure::Failure;
+use crate::proxy::response::{self, Response};
+use crate::proxy::{Proxy, Request};
+
+pub(super) const ADAPTER: Adapter = Adapter {
+    port: Port::Main,
+    claims: |request| is_download(request) && request.uri().path().starts_with("/go/"),
+    handle: |proxy, request| Box::pin(handle(proxy, request)),
+};
+
+const MAX_LOOKUP_BYTES: usize = 64 * 1024;
+
+async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
+    let Some((archive, lookup)) = parse_archive_path(request.uri().path()) else {
+        return response::empty(StatusCode::NOT_FOUND);
+    };
+    let served = async {
+        // The database has no record of a private module, so its name never reaches a node.
+        let record = fetch_small_file(&proxy, &lookup, MAX_LOOKUP_BYTES).await?;
+        let digest = archive_digest(&String::from_utf8_lossy(&record));
+        let digest = digest.ok_or_else(|| Failure::declined("the checksum database lists no h1 digest"))?;
+        deliver(&proxy, &request, Content::by_digest(digest, archive.clone())).await
+    };
+    served.await.unwrap_or_else(|failure| failure.into_response(&archive, StatusCode::NOT_FOUND))
+}
+
+/// Returns the URLs of a module's archive and of its record in the checksum database.
+fn parse_archive_path(path: &str) -> Option<(Url, Url)> {
+    let (checksum_host, archive) = path.strip_prefix("/go/")?.split_once('/')?;
+    let (module, version) = archive.split_once('/')?.1.strip_suffix(".zip")?.split_once("/@v/")?;
+    let lookup = Url::from_parts(true, checksum_host, &format!("/lookup/{module}@{version}"));
+    Url::parse(&format!("https://{archive}")).ok().zip(lookup.ok())
+}
+
+/// Finds the line `MODULE VERSION h1:BASE64`. A second line, whose version ends in `/go.mod`, is about that file alone.
+fn archive_digest(record: &str) -> Option<Digest> {
+    let mut lines = record.lines().filter_map(|line| line.split_once(" h1:"));
+    let (_, digest) = lines.find(|(name, _)| !name.ends_with("/go.mod"))?;
+    Digest::new(Algorithm::GoModule, &BASE64_STANDARD.decode(digest).ok()?)
+}

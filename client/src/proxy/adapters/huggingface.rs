@@ -1,0 +1,187 @@
+//! The Hugging Face Hub. Its client drops the token at a redirect to another host, so every request is relayed.
+//!
+//! The Hub answers a request for a large file with a redirect that states the file's digest. If it also does so without
+//! the token, the file is public, and the client is sent to `/-/file/SHA256/SIZE/REPOSITORY/resolve/COMMIT/FILE`
+//! instead. That path fixes the content, so a branch that moves during the download does no harm.
+
+use std::sync::Arc;
+
+use http::header::{
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_LENGTH, COOKIE, ETAG, HOST, LINK, LOCATION, RANGE, USER_AGENT,
+};
+use http::{HeaderMap, HeaderName, Method, StatusCode};
+use imirror_common::digest::{Algorithm, Digest};
+use imirror_common::url::Url;
+use serde_json::{Map, Value};
+
+use super::{Adapter, Port, deliver_or_redirect, is_download, path_and_query};
+use crate::proxy::deliver::{Content, forwarded_headers};
+use crate::proxy::failure::{Failure, FailureKind};
+use crate::proxy::http_client::UpstreamResponse;
+use crate::proxy::relay::{pass_through, relay};
+use crate::proxy::response::{self, Response, full_body, header_text};
+use crate::proxy::{Proxy, Request};
+
+pub(super) const ADAPTER: Adapter =
+    Adapter { port: Port::HuggingFace, claims: |_| true, handle: |proxy, request| Box::pin(handle(proxy, request)) };
+
+const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
+
+/// The client downloads larger files only with Xet, its own protocol, so they are left to the Hub.
+const MAX_FILE_BYTES: u64 = 50_000_000_000;
+
+/// The limit for one page of a repository's listing, which has up to 1,000 entries.
+const MAX_LISTING_BYTES: usize = 8 * 1024 * 1024;
+
+/// A large file at a fixed commit.
+#[derive(Debug, PartialEq, Eq)]
+struct LargeFile {
+    digest: Digest,
+    size: u64,
+    /// The path on the Hub: `/REPOSITORY/resolve/COMMIT/FILE`.
+    path: String,
+}
+
+async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
+    let file = LargeFile::from_local_path(request.uri().path()).filter(|_| is_download(&request));
+    let path = file.as_ref().map_or(path_and_query(&request), |file| &file.path);
+    let Ok(url) = Url::from_parts(true, &proxy.hub, path) else { return response::empty(StatusCode::BAD_REQUEST) };
+    match file {
+        Some(file) if request.method() == Method::HEAD => file.head_response(),
+        Some(file) => {
+            deliver_or_redirect(&proxy, &request, &url, Ok(Content::by_digest(file.digest, url.clone()))).await
+        }
+        None => match relay_to_hub(&proxy, request, &url).await {
+            Ok(response) => response,
+            Err(failure) => failure.into_response(&url, StatusCode::BAD_GATEWAY),
+        },
+    }
+}
+
+async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<Response, Failure> {
+    let (headers, path) = (request.headers().clone(), url.path());
+    let is_cacheable = is_download(&request) && !headers.contains_key(RANGE) && restarts_after_200(&headers);
+    let is_listing =
+        is_cacheable && request.method() == Method::GET && path.starts_with("/api/") && path.contains("/tree/");
+    if is_listing {
+        request.headers_mut().remove(ACCEPT_ENCODING);
+    }
+    let mut upstream = relay(proxy, request, url).await?;
+    if let Some(file) = LargeFile::from_response(&upstream).filter(|_| is_cacheable)
+        && is_public(proxy, &file, url, &headers).await
+    {
+        upstream.body.discard().await;
+        let mut response = response::empty(StatusCode::TEMPORARY_REDIRECT);
+        response.headers_mut().insert(LOCATION, header_text(&file.local_path()));
+        return Ok(response);
+    }
+    if let Some(local_host) = headers.get(HOST).and_then(|host| host.to_str().ok()) {
+        point_links_at(
+            &mut upstream.headers,
+            &format!("https://{}/", url.authority()),
+            &format!("http://{local_host}/"),
+        );
+    }
+    match is_listing && upstream.status == StatusCode::OK {
+        true => listing_without_xet_hashes(proxy, upstream).await,
+        false => Ok(pass_through(upstream)),
+    }
+}
+
+/// Returns whether the Hub offers `file` to a client without the credentials in `headers`.
+async fn is_public(proxy: &Proxy, file: &LargeFile, url: &Url, headers: &HeaderMap) -> bool {
+    if !headers.contains_key(AUTHORIZATION) && !headers.contains_key(COOKIE) && url.query().is_none() {
+        return true;
+    }
+    let Ok(url) = url.with_path_and_query(&file.path) else { return false };
+    let anonymous = proxy.http.send_to_origin(Method::HEAD, &url, forwarded_headers(headers), None).await;
+    anonymous.is_ok_and(|response| LargeFile::from_response(&response).as_ref() == Some(file))
+}
+
+/// Returns false for versions of `huggingface_hub` that append the whole file to a partial one if a range request gets
+/// 200. They could not recover from a download that the proxy has aborted.
+fn restarts_after_200(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+    let Some((_, version)) = agent.split_once("hf_hub/") else { return true };
+    let version: Vec<u32> = version.split(['.', ';']).map_while(|number| number.parse().ok()).collect();
+    version >= vec![1, 5] || (vec![0, 36, 2]..vec![1]).contains(&version)
+}
+
+/// Rewrites the Hub's links to itself, such as that to a listing's next page, so that the client keeps its token.
+fn point_links_at(headers: &mut HeaderMap, hub: &str, local: &str) {
+    for (name, value) in headers.iter_mut() {
+        let rewritten = match value.to_str() {
+            Ok(links) if name == LINK => links.replace(&format!("<{hub}"), &format!("<{local}")),
+            Ok(location) if name == LOCATION && location.starts_with(hub) => location.replacen(hub, local, 1),
+            _ => continue,
+        };
+        if let Ok(rewritten) = rewritten.parse() {
+            *value = rewritten;
+        }
+    }
+}
+
+/// With a Xet hash from the listing, the client would download the file without requesting it here. A file that is not
+/// cached still uses Xet, because the response to its HEAD request keeps the hash.
+async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -> Result<Response, Failure> {
+    let UpstreamResponse { mut headers, body, .. } = upstream;
+    let mut listing = body.read_to_end(MAX_LISTING_BYTES, &proxy.memory).await?;
+    if let Ok(mut entries) = serde_json::from_slice::<Vec<Map<String, Value>>>(&listing) {
+        for entry in &mut entries {
+            if entry.get("size").and_then(Value::as_u64).is_some_and(|size| size <= MAX_FILE_BYTES) {
+                entry.remove("xetHash");
+            }
+        }
+        let rewritten = serde_json::to_vec(&entries);
+        let rewritten = rewritten.map_err(|error| Failure::new(FailureKind::InvalidContent, error.to_string()))?;
+        listing = proxy.memory.admit(rewritten)?;
+    }
+    imirror_common::headers::strip_hop_by_hop(&mut headers);
+    headers.insert(CONTENT_LENGTH, listing.len().into());
+    let mut response = Response::new(full_body(listing));
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+impl LargeFile {
+    /// Reads the Hub's redirect to its storage. A small file has a Git hash instead of a SHA-256, and is not cached.
+    fn from_response(response: &UpstreamResponse) -> Option<Self> {
+        let header = |name: &str| response.headers.get(name)?.to_str().ok();
+        let (repository, _, file) =
+            split_file_path(response.url.path()).filter(|_| response.status.is_redirection())?;
+        let commit = header(COMMIT.as_str()).filter(|commit| commit.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+        Some(Self {
+            digest: Digest::from_hex(Algorithm::Sha256, header("x-linked-etag")?.trim_matches('"'))?,
+            size: header("x-linked-size")?.parse().ok().filter(|size| (1..=MAX_FILE_BYTES).contains(size))?,
+            path: format!("{repository}/resolve/{commit}/{file}"),
+        })
+    }
+
+    fn local_path(&self) -> String {
+        format!("/-/file/{}/{}{}", self.digest.hex(), self.size, self.path)
+    }
+
+    fn from_local_path(path: &str) -> Option<Self> {
+        let (digest, rest) = path.strip_prefix("/-/file/")?.split_once('/')?;
+        let (size, path) = rest.split_at(rest.find('/')?);
+        Some(Self { digest: Digest::from_hex(Algorithm::Sha256, digest)?, size: size.parse().ok()?, path: path.into() })
+    }
+
+    fn head_response(&self) -> Response {
+        let commit = split_file_path(&self.path).map_or("", |(_, commit, _)| commit);
+        let mut response = response::empty(StatusCode::OK);
+        response.headers_mut().extend([
+            (ETAG, header_text(&format!("\"{}\"", self.digest.hex()))),
+            (CONTENT_LENGTH, self.size.into()),
+            (COMMIT, header_text(commit)),
+        ]);
+        response
+    }
+}
+
+/// Splits `/REPOSITORY/resolve/REVISION/FILE` into its three variable parts.
+fn split_file_path(path: &str) -> Option<(&str, &str, &str)> {
+    let (repository, rest) = path.split_once("/resolve/")?;
+    let (revision, file) = rest.split_once('/')?;
+    Some((repository, revision, file))
+}

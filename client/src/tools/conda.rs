@@ -1,0 +1,139 @@
+//! conda and pixi, for the public channels only: tokens are stored by host, so a private channel would lose its token.
+//! Both tools keep the channels' real URLs in their lock files, and both go direct if the local proxy does not work.
+
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read};
+
+use anyhow::{Context, Result, ensure};
+
+use super::environment::{check_login_proxies, check_proxy_is_kept, read_login_variables};
+use super::installations::{checked_host, find_installations, installation_prefix, record_installations};
+use super::machine::{Content, Machine};
+use super::plan::Plan;
+use super::{INSTALL_DIRECTORY, PROXY_ADDRESS, Tool};
+
+const PUBLIC_CHANNELS: [&str; 2] = ["conda-forge", "bioconda"];
+
+const CONDA_SETTINGS: &str = "/etc/conda/condarc.d/imirror.yml";
+const PIXI_SETTINGS: &str = "/etc/pixi/config.toml";
+
+/// The files of a Python distribution that conda loads as a plugin. The file named `__pycache__` keeps Python from
+/// creating that directory, which `--undo` would not know about.
+const PLUGIN_FILES: [(&str, &str); 4] = [
+    ("imirror_conda.py", include_str!("../../scripts/conda/plugin.py")),
+    ("imirror_conda-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: imirror-conda\nVersion: 1\n"),
+    ("imirror_conda-1.dist-info/entry_points.txt", "[conda]\nimirror = imirror_conda\n"),
+    ("__pycache__", "This file prevents cached bytecode.\n"),
+];
+
+/// Where pixi's installer puts it.
+const PIXI_IN_HOMES: [&str; 2] = ["/root/.pixi/bin/pixi", "/home/*/.pixi/bin/pixi"];
+
+/// The limit on how much of the pixi binary is searched.
+const MAX_PIXI_BYTES: u64 = 512 * 1024 * 1024;
+
+pub(super) struct Conda;
+
+impl Tool for Conda {
+    fn name(&self) -> &'static str {
+        "conda"
+    }
+
+    fn is_installed(&self, machine: &Machine) -> bool {
+        !find_installations(machine, "conda").is_empty() || !machine.glob("/home/*/.conda").is_empty()
+    }
+
+    fn plan(&self, machine: &Machine) -> Result<Plan> {
+        check_proxy_is_kept(machine, &read_login_variables(machine), "the login environment")?;
+        let installations = find_installations(machine, "conda");
+        let mut directories: Vec<_> = installations.iter().flat_map(|conda| site_packages(machine, conda)).collect();
+        directories.sort_unstable();
+        directories.dedup();
+        let directory = directories.first().context(
+            "no conda 23.9 or later is installed for the whole machine, and one in a home directory is not covered",
+        )?;
+        let constants = machine.read_lossy(&format!("{directory}/conda/base/constants.py"))?;
+        let alias = constants.lines().find(|line| line.starts_with("DEFAULT_CHANNEL_ALIAS"));
+        let host = alias.and_then(|line| line.split_once("https://")?.1.split(['"', '\'', '/']).next());
+        let host = checked_host(host.context("cannot read the host of conda's default channels")?)?;
+
+        let mut plan = Plan::default();
+        let plugin_directory = format!("{INSTALL_DIRECTORY}/conda");
+        for (name, text) in PLUGIN_FILES {
+            plan.files.insert(format!("{plugin_directory}/{name}"), Content::file(text.to_owned()));
+        }
+        for directory in &directories {
+            plan.write(format!("{directory}/imirror.pth"), &format!("{plugin_directory}\n"));
+        }
+        let settings =
+            PUBLIC_CHANNELS.map(|name| format!("  - {{channel: \"https://{host}/{name}/*\", auth: imirror}}\n"));
+        plan.write(CONDA_SETTINGS, &format!("channel_settings:\n{}", settings.concat()));
+        record_installations(&mut plan, "conda", &installations);
+        add_probe(&mut plan, host);
+        plan.notes.push(format!(
+            "A conda in a home directory is not covered. Its owner can add it by copying {directory}/imirror.pth to \
+             its site-packages directory."
+        ));
+        Ok(plan)
+    }
+}
+
+/// Returns the `site-packages` directories of a conda installation, if it supports authentication handlers.
+fn site_packages(machine: &Machine, conda: &str) -> Vec<String> {
+    const MODULE: &str = "/conda/plugins/types.py";
+    let mut modules = machine.glob(&format!("{}/lib/python3*/*-packages{MODULE}", installation_prefix(conda)));
+    modules.retain(|path| machine.read_lossy(path).is_ok_and(|source| source.contains("class ChannelAuthBase")));
+    modules.iter().filter_map(|path| machine.resolve(path.strip_suffix(MODULE)?).ok()).collect()
+}
+
+pub(super) struct Pixi;
+
+impl Tool for Pixi {
+    fn name(&self) -> &'static str {
+        "pixi"
+    }
+
+    fn is_installed(&self, machine: &Machine) -> bool {
+        !find_installations(machine, "pixi").is_empty() || !pixi_in_homes(machine).is_empty()
+    }
+
+    fn plan(&self, machine: &Machine) -> Result<Plan> {
+        check_login_proxies(machine)?;
+        ensure!(!machine.is_foreign(PIXI_SETTINGS), "{PIXI_SETTINGS} has other settings");
+        let installations = find_installations(machine, "pixi");
+        // A user's binary is only searched. A false host in it would merely be cached, with digests from that host.
+        let mut binaries = installations.iter().cloned().chain(pixi_in_homes(machine));
+        let host = binaries.find_map(|path| read_pixi_host(machine, &path));
+        let host = host.context("cannot read the host of pixi's default channels")?;
+        let host = checked_host(&host)?;
+
+        let mut plan = Plan::default();
+        let mirrors = PUBLIC_CHANNELS.map(|name| {
+            let channel = format!("{host}/{name}");
+            format!("\"https://{channel}\" = [\"http://{PROXY_ADDRESS}/conda/{channel}\", \"https://{channel}\"]\n")
+        });
+        plan.write(PIXI_SETTINGS, &format!("[mirrors]\n{}", mirrors.concat()));
+        record_installations(&mut plan, "pixi", &installations);
+        add_probe(&mut plan, host);
+        Ok(plan)
+    }
+}
+
+fn pixi_in_homes(machine: &Machine) -> Vec<String> {
+    PIXI_IN_HOMES.iter().flat_map(|pattern| machine.glob(pattern)).collect()
+}
+
+/// pixi has no command or file that shows its default host, so this searches the binary for `https://conda.NAME.org`.
+fn read_pixi_host(machine: &Machine, path: &str) -> Option<String> {
+    let path = machine.locate_entry(&machine.resolve(path).ok()?).ok().filter(|path| path.is_file())?;
+    let pieces = BufReader::new(File::open(path).ok()?.take(MAX_PIXI_BYTES)).split(b':');
+    pieces.map_while(Result::ok).filter(|piece| piece.starts_with(b"//conda.")).find_map(|piece| {
+        let text = String::from_utf8_lossy(&piece[2..]);
+        let host = &text[..text.find(".org")? + ".org".len()];
+        (host.matches('.').count() == 2 && checked_host(host).is_ok()).then(|| host.to_owned())
+    })
+}
+
+fn add_probe(plan: &mut Plan, host: &str) {
+    plan.probe_by_digest(format!("packages of {}", PUBLIC_CHANNELS.join(" and ")), host);
+}

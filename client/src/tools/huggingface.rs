@@ -1,0 +1,56 @@
+//! The Hugging Face client. It has a single endpoint, which must not have a path, so it gets a port of its own.
+
+use anyhow::{Result, ensure};
+
+use super::Tool;
+use super::environment::{check_login_proxies, read_login_variables};
+use super::installations::find_installations;
+use super::machine::Machine;
+use super::plan::Plan;
+use crate::proxy::HUGGINGFACE_HUB;
+
+const ENDPOINT_ADDRESS: &str = "127.0.0.1:3144";
+
+pub(super) struct HuggingFace;
+
+impl Tool for HuggingFace {
+    fn name(&self) -> &'static str {
+        "huggingface"
+    }
+
+    /// Most users install the client in a virtual environment.
+    fn is_installed(&self, _machine: &Machine) -> bool {
+        true
+    }
+
+    fn opt_in_cost(&self) -> Option<&'static str> {
+        Some("Its client has no fallback, so it fails if the local proxy breaks.")
+    }
+
+    fn is_offered(&self, machine: &Machine) -> bool {
+        !find_installations(machine, "hf").is_empty() || !machine.glob("/home/*/.cache/huggingface").is_empty()
+    }
+
+    fn plan(&self, machine: &Machine) -> Result<Plan> {
+        check_login_proxies(machine)?;
+        ensure!(!read_login_variables(machine).contains_key("HF_ENDPOINT"), "the login environment sets HF_ENDPOINT");
+        let profile = format!(
+            "if [ -z \"${{HF_ENDPOINT-}}\" ]; then\n  \
+               export HF_ENDPOINT=http://{ENDPOINT_ADDRESS}\n  \
+               # Otherwise an HTTP proxy that a user adds would receive the token in plain text.\n  \
+               no_proxy=${{no_proxy:-${{NO_PROXY-}}}}\n  \
+               case ,$no_proxy, in *,127.0.0.1,* | ',*,') ;; *) no_proxy=${{no_proxy:+$no_proxy,}}127.0.0.1 ;; esac\n  \
+               export no_proxy\n\
+             fi\n"
+        );
+        let mut plan = Plan::default();
+        plan.write_while_proxy_runs("huggingface.sh", &profile);
+        plan.probe_by_digest("public models and datasets".to_owned(), HUGGINGFACE_HUB);
+        plan.notes.push("Hugging Face clients will use the cache after your next login.".to_owned());
+        Ok(plan)
+    }
+
+    fn extra_address(&self) -> Option<&'static str> {
+        Some(ENDPOINT_ADDRESS)
+    }
+}

@@ -1,0 +1,48 @@
+//! Finds programs that are usually installed outside the system's directories.
+
+use anyhow::{Result, ensure};
+
+use super::INSTALL_DIRECTORY;
+use super::machine::Machine;
+use super::plan::Plan;
+
+/// The usual places besides `PATH`.
+const DIRECTORY_PATTERNS: [&str; 5] = ["/usr/bin", "/usr/local/bin", "/usr/local/*/bin", "/opt/*/bin", "/opt/*/*/bin"];
+
+/// Root does not change, or take settings from, what a user has installed.
+const HOME_DIRECTORIES: [&str; 2] = ["/home/", "/root/"];
+
+/// Returns the real paths of all machine-wide installations of a program.
+pub(super) fn find_installations(machine: &Machine, program: &str) -> Vec<String> {
+    let search_path = if machine.is_running_system { machine.host.search_path() } else { Vec::new() };
+    let directories = search_path.iter().map(String::as_str).chain(DIRECTORY_PATTERNS);
+    let mut found: Vec<_> = directories.flat_map(|directory| machine.glob(&format!("{directory}/{program}"))).collect();
+    let recorded = machine.read_lossy(&record_path(program)).unwrap_or_default();
+    found.extend(recorded.lines().filter(|line| line.starts_with('/')).map(str::to_owned));
+    let mut found: Vec<_> = found.iter().filter_map(|path| machine.resolve(path).ok()).collect();
+    found.retain(|path| machine.exists(path) && !HOME_DIRECTORIES.iter().any(|home| path.starts_with(home)));
+    found.sort_unstable();
+    found.dedup();
+    found
+}
+
+/// Records the installations, so that a refresh or a run with another `PATH` finds them again.
+pub(super) fn record_installations(plan: &mut Plan, program: &str, paths: &[String]) {
+    plan.write(record_path(program), &(paths.join("\n") + "\n"));
+}
+
+fn record_path(program: &str) -> String {
+    format!("{INSTALL_DIRECTORY}/{program}-installations")
+}
+
+/// Returns the directory above the `bin` directory that contains `program`.
+pub(super) fn installation_prefix(program: &str) -> &str {
+    program.rsplitn(3, '/').nth(2).unwrap_or_default()
+}
+
+/// Returns `host` if it is a plain `HOST[:PORT]`, which is safe in every settings file.
+pub(super) fn checked_host(host: &str) -> Result<&str> {
+    let is_plain = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-:".contains(c));
+    ensure!(is_plain, "its default server, {host:?}, is not a plain host name");
+    Ok(host)
+}

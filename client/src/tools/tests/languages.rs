@@ -1,0 +1,71 @@
+use super::*;
+
+const GO: (&str, &str) = ("/usr/local/go/bin/go", "");
+const GO_DEFAULTS: &str = "/usr/local/go/go.env";
+const GO_PROFILE: &str = "/usr/local/lib/imirror/settings/go.sh";
+const PIXI: (&str, &str) = ("/usr/local/bin/pixi", "see https://conda.org/x, identifierhttps://conda.example.orgcould");
+const CONDA: [(&str, &str); 3] = [
+    ("/opt/conda/bin/conda", ""),
+    ("/opt/conda/lib/python3.12/site-packages/conda/plugins/types.py", "class ChannelAuthBase(A):"),
+    (
+        "/opt/conda/lib/python3.12/site-packages/conda/base/constants.py",
+        "DEFAULT_CHANNEL_ALIAS: Final = \"https://conda.example.org\"\n",
+    ),
+];
+
+#[test]
+fn go_takes_its_default_servers_from_either_kind_of_installation() {
+    for defaults in [
+        (GO_DEFAULTS, "GOPROXY=https://go.example.org,direct\nGOSUMDB=sum.example.org+key\n"),
+        (
+            "/usr/local/go/src/cmd/go/internal/cfg/cfg.go",
+            "envOr(\"GOPROXY\", \"https://go.example.org,direct\")\nenvOr(\"GOSUMDB\", \"sum.example.org\")",
+        ),
+    ] {
+        let machine = TestMachine::with(&[GO, defaults]);
+        machine.check_round_trip(&[], |_| {
+            let proxies = "http://127.0.0.1:3143/go/sum.example.org/go.example.org|https://go.example.org,direct";
+            assert!(machine.read(GO_PROFILE).contains(proxies));
+        });
+    }
+}
+
+#[test]
+fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
+    let machine = TestMachine::with(&[&CONDA[..], &[PIXI]].concat());
+    machine.check_round_trip(&[], |report| {
+        assert_reported(report, "conda", Kind::Note, "A conda in a home directory is not covered");
+        assert!(machine.has("/opt/conda/lib/python3.12/site-packages/imirror.pth"));
+        for path in ["/etc/conda/condarc.d/imirror.yml", "/etc/pixi/config.toml"] {
+            let settings = machine.read(path);
+            assert!(settings.contains("https://conda.example.org/bioconda") && settings.lines().count() == 4, "{path}");
+        }
+    });
+}
+
+#[test]
+fn huggingface_is_set_up_only_on_request_and_gets_its_own_port() {
+    let machine = TestMachine::with(&[("/usr/local/bin/hf", "")]);
+    assert_reported(&machine.set_up(&[]), "huggingface", Kind::Note, "has no fallback");
+    assert!(!machine.has(SOCKET_UNIT));
+    machine.check_round_trip(&["huggingface"], |_| {
+        assert!(machine.read(SOCKET_UNIT).contains("ListenStream=127.0.0.1:3143\nListenStream=127.0.0.1:3144\n"));
+    });
+}
+
+#[test]
+fn existing_choice_of_a_server_leaves_the_tool_alone() {
+    for (tool, setting, reason) in [
+        ("go", (GO_DEFAULTS, "GOPROXY=direct\nGOSUMDB=off\n"), "GOPROXY=direct"),
+        ("go", ("/etc/environment", "GOPROXY=https://example.org"), "sets GOPROXY"),
+        ("pixi", ("/etc/pixi/config.toml", "[mirrors]\n"), "has other settings"),
+        ("conda", ("/home/user/.conda/environments.txt", ""), "home directory is not covered"),
+        ("huggingface", ("/etc/profile.d/hub.sh", "export HF_ENDPOINT=https://example.org"), "sets HF_ENDPOINT"),
+        ("huggingface", ("/etc/environment", "http_proxy=http://example.org"), "no_proxy"),
+    ] {
+        let machine = TestMachine::with(&[GO, PIXI, setting]);
+        let before = machine.files();
+        assert_reported(&machine.set_up(&[tool]), tool, Kind::Refused, reason);
+        assert_eq!(machine.files(), before);
+    }
+}
