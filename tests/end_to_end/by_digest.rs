@@ -83,7 +83,7 @@ fn wrong_url_that_stalls_does_not_fail_a_client_with_the_right_one() {
         origin.put("/right", Page::new(body.clone()));
         thread::scope(|scope| {
             scope.spawn(|| setting.get(0, &body, "/wrong", &[]));
-            setting.nodes[0].wait_for(|| setting.nodes[0].status()["downloads"][0].is_object());
+            setting.nodes[0].wait_for(|| setting.nodes[0].status()["flights"][0].is_object());
             setting.assert_delivers(nodes - 1, &body, "/right");
             origin.release();
         });

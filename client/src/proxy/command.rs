@@ -118,16 +118,16 @@ impl TemporaryProxy {
     /// # Errors
     /// Fails if the address is in use.
     pub fn start(address: SocketAddr, nodes: Vec<String>) -> anyhow::Result<Self> {
-        Self::with_settings(address, Settings::of_machine(nodes, None))
+        Self::with_settings(Port::Main, address, Settings::of_machine(nodes, None))
     }
 
-    pub(super) fn with_settings(address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
+    pub(super) fn with_settings(port: Port, address: SocketAddr, settings: Settings) -> anyhow::Result<Self> {
         let listener = bind(address)?;
         let address = listener.local_addr()?;
         let (stop, stopped) = oneshot::channel();
         let serve = async move {
             tokio::select! {
-                _ = server::serve(Proxy::new(settings), vec![(Port::Main, listener)], None) => {}
+                _ = server::serve(Proxy::new(settings), vec![(port, listener)], None) => {}
                 _ = stopped => {}
             }
         };

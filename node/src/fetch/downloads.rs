@@ -9,8 +9,8 @@ use tokio::sync::watch;
 
 use super::pending::PendingFetch;
 use super::{Download, DownloadReader, Fetcher};
-use crate::family::Class;
 use crate::content::{Digest, KeyHash};
+use crate::family::Class;
 use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::store::{Blob, Entry, ObjectId};

@@ -24,6 +24,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use crate::nodes::Source;
+use crate::proxy::adapters::Port;
 use crate::proxy::failure::Failure;
 use crate::proxy::response::{self, Response, full_body, streaming_body};
 use crate::proxy::{Request, Settings, TemporaryProxy, spawn};
@@ -240,6 +241,7 @@ impl World {
             upstream_proxies: Matcher::builder().build(),
             tls: Some(self.tls.clone()),
             node_timeout: Duration::from_secs(3600),
+            hub: self.origin.address.to_string(),
         }
     }
 
@@ -285,7 +287,11 @@ impl Received {
 
 impl Tool {
     pub(super) fn using(settings: Settings) -> Self {
-        Self(TemporaryProxy::with_settings("127.0.0.1:0".parse().unwrap(), settings).unwrap())
+        Self::on_port(Port::Main, settings)
+    }
+
+    pub(super) fn on_port(port: Port, settings: Settings) -> Self {
+        Self(TemporaryProxy::with_settings(port, "127.0.0.1:0".parse().unwrap(), settings).unwrap())
     }
 
     pub(super) async fn get(&self, target: &str, headers: &[(&'static str, &str)]) -> Received {

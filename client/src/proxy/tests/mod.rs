@@ -3,6 +3,7 @@
 mod connections;
 mod delivery;
 mod images;
+mod languages;
 mod mock;
 mod ostree;
 mod python;

@@ -1,0 +1,146 @@
+//! The adapters for Hugging Face, conda and Go.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use http::Method;
+use imirror_common::digest::Digest;
+use serde_json::json;
+
+use super::mock::{Received, Reply, Tool, World, send, sha256};
+use crate::proxy::adapters::Port;
+
+const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+const MODEL: &str = "/lab/tiny/resolve/main/model.bin";
+const TOKEN: &[(&str, &str)] = &[("authorization", "Bearer secret"), ("user-agent", "hf/None; hf_hub/2.8.0; python/3")];
+
+fn node_path(world: &World, digest: &Digest, path: &str) -> String {
+    format!("/by-digest/{digest}/{}{path}", world.origin.address)
+}
+
+fn pinned_model() -> String {
+    MODEL.replace("main", COMMIT)
+}
+
+/// Returns the Hub's response for a large file with this content.
+fn large_file(content: &[u8]) -> Reply {
+    Reply::status(302)
+        .header("location", "https://storage.example.org/signed")
+        .header("x-linked-etag", format!("\"{}\"", sha256(content).hex()))
+        .header("x-linked-size", content.len())
+        .header("x-repo-commit", COMMIT)
+        .header("x-xet-hash", "1")
+}
+
+async fn head(tool: &Tool, target: &str, headers: &[(&'static str, &str)]) -> Received {
+    send(tool.0.address(), Method::HEAD, target, headers, Bytes::new()).await
+}
+
+#[tokio::test]
+async fn public_model_comes_from_the_node_at_its_first_commit_without_the_token() {
+    let world = World::new().await;
+    let tool = Tool::on_port(Port::HuggingFace, world.settings());
+    world.origin.serve(MODEL, [large_file(b"weights"), large_file(b"newer weights")]);
+    world.origin.serve(&pinned_model(), [large_file(b"weights")]);
+    world.node.serve(&node_path(&world, &sha256(b"weights"), &pinned_model()), [Reply::ok("weights")]);
+    let target = head(&tool, MODEL, TOKEN).await.header("location").to_owned();
+    let described = head(&tool, &target, TOKEN).await;
+    assert_eq!((described.header("x-repo-commit"), described.header("content-length")), (COMMIT, "7"));
+    tool.get(&target, TOKEN).await.assert_delivers(b"weights", "node");
+    tool.get(&target, &[("range", "bytes=3-")]).await.assert_delivers(b"weights", "node");
+    assert_eq!(
+        tool.get(&target, &[("range", "bytes=0-1")]).await.header("location"),
+        world.origin_url(&pinned_model())
+    );
+    assert!(world.node.requests("/").iter().all(|request| !request.headers().contains_key("authorization")));
+}
+
+#[tokio::test]
+async fn resumed_download_is_never_redirected_to_the_hub() {
+    let world = World::new().await;
+    let tool = Tool::on_port(Port::HuggingFace, world.settings());
+    let target = format!("/-/file/{}/7{}", sha256(b"weights").hex(), pinned_model());
+    assert_eq!(tool.get(&target, &[]).await.status, 307);
+    assert_eq!(tool.get(&target, &[("range", "bytes=3-")]).await.status, 502);
+}
+
+#[tokio::test]
+async fn gated_models_old_clients_and_uploads_are_left_to_the_hub() {
+    let world = World::new().await;
+    let tool = Tool::on_port(Port::HuggingFace, world.settings());
+    world.origin.serve(MODEL, [large_file(b"weights")]);
+    world.origin.serve(&pinned_model(), [Reply::status(401)]);
+    for headers in [TOKEN, &[("user-agent", "hf_hub/0.34.4; python/3")], &[("user-agent", "hf_hub/1.4.1")]] {
+        let response = head(&tool, MODEL, headers).await;
+        assert_eq!((response.status, response.header("x-xet-hash")), (302, "1"), "{headers:?}");
+    }
+    send(tool.0.address(), Method::POST, "/api/commit", TOKEN, "notes".into()).await;
+    let upload = &world.origin.requests("/api/commit")[0];
+    assert_eq!((&upload.body()[..], upload.headers()["authorization"].to_str().unwrap()), (&b"notes"[..], TOKEN[0].1));
+    assert!(world.node.requests("tiny").is_empty());
+}
+
+#[tokio::test]
+async fn listing_keeps_xet_only_for_huge_files_and_links_to_the_proxy() {
+    let (world, path) = (World::new().await, "/api/models/lab/tiny/tree/main");
+    let tool = Tool::on_port(Port::HuggingFace, world.settings());
+    let huge = json!({"size": 60_000_000_000_u64, "xetHash": "2"});
+    let listing = Reply::ok(json!([{"size": 7, "xetHash": "1"}, huge]).to_string());
+    world.origin.serve(path, [listing.header("link", format!("<{}>; rel=\"next\"", world.origin_url("/2")))]);
+    let response = tool.get(path, TOKEN).await;
+    assert_eq!(response.header("link"), format!("<http://{}/2>; rel=\"next\"", tool.0.address()));
+    assert_eq!(response.body.unwrap(), json!([{"size": 7}, huge]).to_string());
+}
+
+fn packed(bytes: &[u8]) -> Reply {
+    Reply::ok(zstd::encode_all(bytes, 1).unwrap())
+}
+
+#[tokio::test]
+async fn conda_package_is_verified_against_the_whole_index_which_reloads_for_a_new_release() {
+    let world = World::new().await;
+    let (tool, files) = (world.proxy(), ["a-b-1-0.conda", "a-b-2-0.conda"]);
+    let index = |file: &str| json!({"packages.conda": {file: {"sha256": sha256(file.as_bytes()).hex()}}}).to_string();
+    world.origin.serve("/bio/noarch/repodata.json.zst", files.map(|file| packed(index(file).as_bytes())));
+    for (file, from_node, source) in [(files[0], files[0], "node"), (files[1], "forged", "origin")] {
+        let path = format!("/bio/noarch/{file}");
+        world.origin.serve(&path, [Reply::ok(file)]);
+        world.node.serve(&node_path(&world, &sha256(file.as_bytes()), &path), [Reply::ok(from_node)]);
+        tool.get(&format!("/conda/{}{path}", world.origin.address), &[]).await.assert_delivers(file.as_bytes(), source);
+    }
+    for path in ["/bio/noarch/repodata.json", "/bio/noarch/unlisted-1-0.conda", "/t/secret/bio/noarch/a-b-1-0.conda"] {
+        let response = tool.get(&format!("/conda/{}{path}", world.origin.address), &[]).await;
+        assert_eq!(response.header("location"), world.origin_url(path));
+    }
+}
+
+#[tokio::test]
+async fn conda_package_is_found_in_its_shard() {
+    let (world, path) = (World::new().await, "/forge/noarch/a-b-1-0.tar.bz2");
+    let (digest, shard) = (sha256(b"package"), sha256(b"shard").hex());
+    let index = json!({"info": {"shards_base_url": "./shards"}, "shards": {"a-b": shard}});
+    let records = json!({"packages": {"a-b-1-0.tar.bz2": {"sha256": digest.hex()}}});
+    for (file, content) in [("repodata_shards".to_owned(), index), (format!("shards/{shard}"), records)] {
+        world
+            .origin
+            .serve(&format!("/forge/noarch/{file}.msgpack.zst"), [packed(&rmp_serde::to_vec(&content).unwrap())]);
+    }
+    world.node.serve(&node_path(&world, &digest, path), [Reply::ok("package")]);
+    let tool = world.proxy();
+    tool.get(&format!("/conda/{}{path}", world.origin.address), &[]).await.assert_delivers(b"package", "node");
+}
+
+#[tokio::test]
+async fn go_gets_404_for_private_modules_other_files_and_archives_that_do_not_match() {
+    let world = World::new().await;
+    let (tool, host, digest) = (world.proxy(), world.origin.address, BASE64_STANDARD.encode([7; 32]));
+    let record = format!("1\nexample.org/m v1.0.0/go.mod h1:AA==\nexample.org/m v1.0.0 h1:{digest}\n");
+    world.origin.serve("/lookup/example.org/m@v1.0.0", [Reply::ok(record)]);
+    world.origin.serve("/example.org/m/@v/v1.0.0.zip", [Reply::ok("not the archive")]);
+    for file in ["m/@v/list", "private/@v/v1.0.0.zip", "m/@v/v1.0.0.zip"] {
+        assert_eq!(tool.get(&format!("/go/{host}/{host}/example.org/{file}"), &[]).await.status, 404, "{file}");
+    }
+    let requests = world.node.requests("example.org");
+    let expected = format!("/by-digest/h1:{}/{host}/example.org/m/@v/v1.0.0.zip", "07".repeat(32));
+    assert_eq!(requests.iter().map(|request| request.uri().to_string()).collect::<Vec<_>>(), [expected]);
+}
