@@ -142,7 +142,8 @@ impl GoModuleHasher {
             (END_OF_DIRECTORY, false) => {
                 let start = self.directory_start?;
                 let is_same = self.confirmed == self.files.len()
-                    && length_at(record, 10)? == self.confirmed
+                    && number_at(record, 4, 4)? == 0
+                    && [length_at(record, 8)?, length_at(record, 10)?] == [self.confirmed; 2]
                     && (number_at(record, 12, 4)?, number_at(record, 16, 4)?) == (offset - start, start)
                     && length_at(record, 20)? == 0;
                 is_same.then_some(State::Complete)
