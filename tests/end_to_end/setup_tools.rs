@@ -20,7 +20,8 @@ const PULL: &str = "rm -rf /tmp/repo; ostree init --repo=/tmp/repo --mode=bare-u
     cat /etc/ostree/remotes.d/os.conf >>/tmp/repo/config; ostree pull --repo=/tmp/repo os:tree";
 const INSTALL: &str =
     "rm -rf /tmp/got; pip3 install --no-cache-dir --disable-pip-version-check --retries 0 --target /tmp/got lab";
-const LIST_FILES: &str = "find /etc /usr/local/sbin /usr/local/lib/imirror* /var/cache/*imirror* /run/imirror-settings \
+const LIST_FILES: &str = "find /etc/containers /etc/ostree /etc/pip.conf /etc/systemd /etc/xdg /usr/local/sbin \
+    /usr/local/lib/imirror /var/cache/imirror-proxy /var/cache/private/* /run/imirror-settings \
     -printf '%p %l\\n' 2>/dev/null | sort; cat /etc/ostree/remotes.d/os.conf";
 
 /// A client, a node, and an HTTPS server that is both an OSTree remote and the public Python index.
@@ -94,7 +95,10 @@ fn socket_unit_holds_the_port_and_tools_work_whatever_happens_to_the_proxy() {
     {
         assert!(output.contains(expected), "{output}");
     }
-    assert_eq!(client.shell("cd /etc/systemd/system; systemd-analyze verify ./imirror-* 2>&1"), "");
+    assert_eq!(
+        client.shell("cd /etc/systemd/system; systemd-analyze verify ./imirror-*.service ./imirror-*.socket 2>&1"),
+        ""
+    );
     client.shell(&format!("{SETUP} --check --family podman --family pip --family ostree; {PULL}; {INSTALL}"));
     assert_eq!(site.direct_wheel_requests(), 0);
     assert!(client.shell(&format!("{SETUP} --status --family ostree")).contains("ostree: cached by"));

@@ -283,9 +283,12 @@ remove_mirror_lists() {
 
 # Stops the units whose files have been deleted, and deletes what they have created.
 stop_removed_units() {
-  for unit in nearest.service settings.service refresh.path refresh.timer proxy.socket proxy.service; do
-    [ -n "$root" ] || [ -e "$UNITS/imirror-$unit" ] || systemctl stop "imirror-$unit" </dev/null >/dev/null
+  for unit in nearest.service settings.service refresh.path refresh.timer refresh.service proxy.socket proxy.service; do
+    if [ -n "$root" ] || [ -e "$UNITS/imirror-$unit" ]; then continue; fi
+    for verb in stop reset-failed; do systemctl $verb "imirror-$unit" </dev/null >/dev/null; done
   done
+  delete_tool_journal
   [ -e "$root$UNITS/imirror-settings.service" ] || rm -f "$root/run/imirror-settings"
-  [ -e "$root$UNITS/imirror-proxy.service" ] || rm -rf "$root/var/cache/imirror-proxy" "$root/var/cache/private/imirror-proxy"
+  [ -e "$root$UNITS/imirror-proxy.service" ] ||
+    rm -rf "$root/var/cache/imirror-proxy" "$root/var/cache/private/imirror-proxy"
 }
