@@ -60,7 +60,8 @@ impl Site {
         let client = Machine::start(lan.host(1), "client");
         std::fs::write(client.path("/etc/ssl/certs/ca-certificates.crt"), authority.pem()).unwrap();
         client.shell(&format!(
-            "rm -rf /etc/pip.conf /root/.config /root/.pip /etc/profile.d/* /etc/docker /etc/containerd; : >/etc/environment
+            "rm -rf /etc/pip.conf /root/.config /root/.pip /etc/profile.d/* /etc/docker /etc/containerd
+             : >/etc/environment
              sed -i 's|^PyPI = .*|PyPI = PackageIndex(\"https://{host}/\", file_storage_domain=\"{host}\")|' \
                  /usr/lib/python3/dist-packages/pip/_internal/models/index.py
              mkdir -p /etc/ostree/remotes.d

@@ -1,7 +1,7 @@
 //! pip. It has no fallback, so its settings are a link that leads nowhere unless the proxy is available.
 //!
-//! The setup does not run pip. It edits none of pip's files, and starting pip as root can write files that `--undo` does
-//! not know.
+//! The setup does not run pip. It edits none of pip's files, and starting pip as root can write files that `--undo`
+//! does not know.
 
 use anyhow::{Context, Result, bail, ensure};
 

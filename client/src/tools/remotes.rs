@@ -112,7 +112,11 @@ impl Tool for Remotes {
     /// A list that a remote refers to must exist. If the remote can no longer be cached, the list omits the proxy.
     fn refreshed_files(&self, machine: &Machine, mirror_lists: MirrorLists) -> Result<OwnedFiles> {
         let can_use_proxy = check_login_proxies(machine).is_ok();
+        // A list that seems unused is kept, because an editor may have moved its remote's file away for a moment.
         let mut files = OwnedFiles::new();
+        for path in machine.glob(&format!("{LIST_DIRECTORY}/{}-*", self.name)) {
+            files.extend(machine.content(&path)?.map(|content| (path, content)));
+        }
         for path in machine.glob(self.configs) {
             for remote in parse_remotes(&machine.read_lossy(&path)?) {
                 let Some(list_path) = remote.own_list() else { continue };

@@ -162,7 +162,8 @@ fn refresh_path() -> String {
 }
 
 fn refresh_timer() -> String {
-    "[Unit]\nDescription=Daily update of IntelligentMirror's files\n\n[Timer]\nOnCalendar=daily\nRandomizedDelaySec=6h\n"
+    "[Unit]\nDescription=Daily update of IntelligentMirror's files\n\n\
+     [Timer]\nOnCalendar=daily\nRandomizedDelaySec=6h\n"
         .to_owned()
 }
 

@@ -13,7 +13,8 @@ const EDITED: [(&str, &str, &str); 4] = [
     (
         CONFIG_TOML,
         "version = 2\n",
-        "version = 2\n\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n  config_path = \"/etc/containerd/certs.d\"\n",
+        "version = 2\n\n[plugins.\"io.containerd.grpc.v1.cri\".registry]\n  \
+         config_path = \"/etc/containerd/certs.d\"\n",
     ),
     (DAEMON_JSON, "{\n  \"a\": 1\n}\n", "{\"registry-mirrors\": [\"http://127.0.0.1:3143\"], \n  \"a\": 1\n}\n"),
     (

@@ -26,7 +26,7 @@ use super::{PROXY_ADDRESS, TOOLS};
 
 const PIP_SOURCE: (&str, &str) = (
     "/usr/lib/python3/dist-packages/pip/_internal/models/index.py",
-    "import urllib\nPyPI = PackageIndex(\n    'https://index.example.org/', file_storage_domain='files.example.org'\n)\n",
+    "import os\nPyPI = PackageIndex(\n    'https://index.example.org/', file_storage_domain='files.example.org'\n)\n",
 );
 const PIP: (&str, &str) = ("/usr/bin/pip3", "");
 const PODMAN: (&str, &str) = ("/etc/containers/registries.conf", "");

@@ -36,6 +36,9 @@ fn list_follows_the_url_of_its_remote_or_steps_aside() {
     let machine = TestMachine::with(&[(FLATPAK_CONFIG, ONE)]);
     machine.set_up(&[]);
     let config = machine.read(FLATPAK_CONFIG);
+    fs::remove_file(machine.path(FLATPAK_CONFIG)).unwrap();
+    machine.refresh();
+    assert!(machine.has(LIST), "the remote's file can come back");
     for (url, expected) in [
         (
             "https://new.example.org/",
