@@ -17,7 +17,7 @@ fn other_token() -> String {
 
 /// Returns the node's statistics for the client on `host`.
 fn client_entry(node: &Node, host: &Host) -> serde_json::Value {
-    let clients = node.status()["clients"].as_array().unwrap().clone();
+    let clients = node.status()["clients"].as_array().cloned().unwrap_or_default();
     clients.into_iter().find(|client| client["name"] == host.address().to_string()).unwrap_or_default()
 }
 

@@ -49,11 +49,11 @@ struct JoinCommands {
 }
 
 impl SiteInfo {
-    fn from_token(token: &Token) -> Self {
+    fn from_token(token: &Token) -> anyhow::Result<Self> {
         let spelled = token.to_text();
         let join = format!("imirror join {spelled}");
-        let key = site_keys::site_key(token).to_string();
-        Self { id: token.site_id().to_string(), key, join, token: spelled, lines: JoinCommands::default() }
+        let key = site_keys::site_key(token)?.to_string();
+        Ok(Self { id: token.site_id().to_string(), key, join, token: spelled, lines: JoinCommands::default() })
     }
 }
 
@@ -79,7 +79,7 @@ pub(super) fn create_site(loaded: &LoadedConfig, force: bool) -> anyhow::Result<
     if control::request_from_node(&loaded.config.socket, "GET", "/-/api/status").is_ok() {
         let _ = writeln!(io::stderr(), "imirror: restart the node to join this site: {}", restart_hint(loaded));
     }
-    Ok(SiteInfo::from_token(&token))
+    SiteInfo::from_token(&token)
 }
 
 /// Returns the token of this machine's site, with the commands for joining it.
@@ -87,7 +87,7 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
     match (loaded.token_problem, loaded.config.site.token) {
         (Some(problem), _) => Err(ConfigError(vec![problem]).into()),
         (None, Some(token)) => {
-            let mut shown = SiteInfo::from_token(&token);
+            let mut shown = SiteInfo::from_token(&token)?;
             if let Some((node, lines)) = join_commands(&loaded.config.socket, &token) {
                 shown.join = format!("{} --node {node}", shown.join);
                 shown.lines = lines;
@@ -130,7 +130,7 @@ fn join_commands(socket: &Path, token: &Token) -> Option<(SocketAddr, JoinComman
         client_checked: Some(setup::checked_command(
             &address,
             program.as_ref(),
-            &site_keys::site_key(token).to_string(),
+            &site_keys::site_key(token).ok()?.to_string(),
         )),
     };
     Some((node, lines))

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use imirror_common::site_key::{SigningKey, SiteKey};
+use imirror_common::site_key::{RejectedSeed, SigningKey, SiteKey};
 use imirror_protocol::token::Token;
 
 use super::identity::write_private;
@@ -24,13 +24,21 @@ pub struct SiteKeys {
 
 impl SiteKeys {
     /// Returns the key of `token`, without any former keys.
-    pub fn of(token: &Token) -> Self {
-        Self { current: SigningKey::from_seed(&token.site_key_seed()), former: Vec::new() }
+    ///
+    /// # Errors
+    ///
+    /// See [`SigningKey::from_seed`].
+    pub fn from_token(token: &Token) -> Result<Self, RejectedSeed> {
+        Ok(Self { current: SigningKey::from_seed(&token.site_key_seed())?, former: Vec::new() })
     }
 
     /// Loads the former keys from `state_dir`, and saves the key of `token` there. The key is saved while it is current,
     /// because the token can also change in the configuration or the environment.
-    pub fn load(state_dir: &Path, token: &Token) -> Self {
+    ///
+    /// # Errors
+    ///
+    /// See [`SigningKey::from_seed`]. A file that cannot be read or written is not an error.
+    pub fn load(state_dir: &Path, token: &Token) -> Result<Self, RejectedSeed> {
         let (path, current) = (file(state_dir), token.site_key_seed());
         let saved = read_seeds(&path);
         let former = saved.iter().copied().filter(|seed| *seed != current);
@@ -40,7 +48,8 @@ impl SiteKeys {
         {
             tracing::warn!("cannot write {}: {error}; clients will not follow a change of the token", path.display());
         }
-        Self { former: seeds[1..].iter().map(SigningKey::from_seed).collect(), ..Self::of(token) }
+        let former = seeds[1..].iter().map(SigningKey::from_seed).collect::<Result<_, _>>()?;
+        Ok(Self { former, ..Self::from_token(token)? })
     }
 
     /// Returns the former key with this public key, if this node has it.
@@ -50,8 +59,12 @@ impl SiteKeys {
 }
 
 /// Returns the public key that the clients of this token's site pin.
-pub fn site_key(token: &Token) -> SiteKey {
-    SiteKeys::of(token).current.public_key()
+///
+/// # Errors
+///
+/// See [`SigningKey::from_seed`].
+pub fn site_key(token: &Token) -> Result<SiteKey, RejectedSeed> {
+    Ok(SiteKeys::from_token(token)?.current.public_key())
 }
 
 /// Deletes all keys except that of `token` from `state_dir`, and returns their number. A running node keeps them until
@@ -87,9 +100,9 @@ mod tests {
     fn keys_of_recent_tokens_are_kept_until_they_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let former = |current: u8| {
-            let keys = SiteKeys::load(dir.path(), &token(current));
-            assert_eq!(keys.current.public_key(), site_key(&token(current)));
-            (1..20).filter(|n| keys.former(site_key(&token(*n))).is_some()).collect::<Vec<u8>>()
+            let keys = SiteKeys::load(dir.path(), &token(current)).unwrap();
+            assert_eq!(keys.current.public_key(), site_key(&token(current)).unwrap());
+            (1..20).filter(|n| keys.former(site_key(&token(*n)).unwrap()).is_some()).collect::<Vec<u8>>()
         };
         assert_eq!((former(1), former(2), former(2), former(1)), (vec![], vec![1], vec![1], vec![2]));
         (3..12).for_each(|n| drop(former(n)));

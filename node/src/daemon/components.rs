@@ -268,5 +268,5 @@ fn load_identity(config: &mut Config) -> anyhow::Result<(Identity, SiteKeys)> {
             config.site.token.insert(token).clone()
         }
     };
-    Ok((Identity::load(&config.state_dir, &token)?, SiteKeys::load(&config.state_dir, &token)))
+    Ok((Identity::load(&config.state_dir, &token)?, SiteKeys::load(&config.state_dir, &token)?))
 }

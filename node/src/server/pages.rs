@@ -349,7 +349,7 @@ pub(super) mod tests {
         }
         fn site_keys(&self) -> &SiteKeys {
             static KEYS: std::sync::OnceLock<SiteKeys> = std::sync::OnceLock::new();
-            KEYS.get_or_init(|| SiteKeys::of(&imirror_protocol::token::Token::from_entropy([1; 20])))
+            KEYS.get_or_init(|| SiteKeys::from_token(&imirror_protocol::token::Token::from_entropy([1; 20])).unwrap())
         }
         fn is_reachable<'a>(&'a self, _: &'a Url) -> BoxFuture<'a, bool> {
             Box::pin(std::future::ready(true))

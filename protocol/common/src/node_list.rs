@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     fn key(seed: u8) -> SigningKey {
-        SigningKey::from_seed(&[seed; 32])
+        SigningKey::from_seed(&[seed; 32]).unwrap()
     }
 
     fn request(seed: u8) -> ListRequest {

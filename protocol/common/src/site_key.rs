@@ -21,6 +21,11 @@ pub struct SiteKey([u8; 32]);
 #[error("a site key has 47 characters and begins with {PREFIX}. `imirror site show` on a node prints it")]
 pub struct InvalidSiteKey;
 
+/// The error for a seed from which no key can be derived.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot derive the site key from the token")]
+pub struct RejectedSeed;
+
 /// The private half of a [`SiteKey`]. Only nodes have it.
 pub struct SigningKey(Ed25519KeyPair);
 
@@ -34,11 +39,12 @@ impl SiteKey {
 
 impl SigningKey {
     /// Derives a key from a secret seed.
-    pub fn from_seed(seed: &[u8; 32]) -> Self {
-        match Ed25519KeyPair::from_seed_unchecked(seed) {
-            Ok(pair) => Self(pair),
-            Err(_) => unreachable!("any 32 bytes are a valid Ed25519 seed"),
-        }
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cryptography library rejects the seed.
+    pub fn from_seed(seed: &[u8; 32]) -> Result<Self, RejectedSeed> {
+        Ed25519KeyPair::from_seed_unchecked(seed).map(Self).map_err(|_| RejectedSeed)
     }
 
     /// Returns the key that clients pin.
@@ -95,7 +101,7 @@ mod tests {
 
     #[test]
     fn key_round_trips_through_text_and_other_text_is_rejected() {
-        let key = SigningKey::from_seed(&[1; 32]).public_key();
+        let key = SigningKey::from_seed(&[1; 32]).unwrap().public_key();
         let text = key.to_string();
         assert_eq!((text.len(), text.parse()), (47, Ok(key)));
         for wrong in ["", PREFIX, &text[..46], &text[PREFIX.len()..], &format!("{text}AAAA")] {

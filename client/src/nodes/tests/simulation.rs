@@ -20,7 +20,7 @@ pub(super) fn millis(millis: u64) -> Duration {
 }
 
 pub(super) fn key(seed: u8) -> SigningKey {
-    SigningKey::from_seed(&[seed; 32])
+    SigningKey::from_seed(&[seed; 32]).unwrap()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
