@@ -23,6 +23,7 @@ mod install;
 mod installers;
 mod lan;
 mod lan_site;
+mod languages;
 mod memory;
 mod metalinks;
 mod mirror_list_urls;

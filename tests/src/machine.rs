@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::netns::Host;
 
 /// The script that sets up and holds the container. `$1` is the test's directory, `$2` the network namespace, `$3` the
-/// host name and `$4` the root file system.
+/// host name and `$4` the root file system. `$5` is empty, or a directory that is mounted at its own path.
 ///
 /// It removes anything that could interfere with a package test: state from an earlier node, the policy against
 /// starting services, the exclusion and indexing of manual pages, and systemd timers. Because the kernel is shared,
@@ -39,6 +39,7 @@ mount -t devpts -o newinstance,ptmxmode=666 devpts "$root/dev/pts"
 ln -s pts/ptmx "$root/dev/ptmx"
 ln -s /proc/self/fd "$root/dev/fd"
 mount --bind "$1/shared" "$root/mnt"
+[ -z "$5" ] || { mkdir -p "$root$5"; mount --bind -o ro "$5" "$root$5"; }
 rm -f "$root/usr/sbin/policy-rc.d" "$root/var/lib/man-db/auto-update"
 rm -rf "$root/var/lib/imirror" "$root/var/cache/imirror"
 grep -ls path-exclude "$root"/etc/dpkg/dpkg.cfg.d/* | xargs -r rm
@@ -100,13 +101,18 @@ impl Machine {
 
     /// Like `start`, but with another root file system, which must have a shell and systemd.
     pub fn start_system(root: &Path, host: &Host, name: &str) -> Self {
+        Self::start_with_directory(root, Path::new(""), host, name)
+    }
+
+    /// Like `start_system`, and makes a directory of this machine visible at the same path, read-only.
+    pub fn start_with_directory(root: &Path, directory: &Path, host: &Host, name: &str) -> Self {
         assert!(rustix::process::getuid().is_root(), "test machines need root");
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("shared")).unwrap();
         let mut holder = Command::new("unshare")
             .args(["--mount", "--propagation", "private", "sh", "-ec", NAMESPACE_HOLDER_SCRIPT, "sh"])
             .args([dir.path(), host.namespace()])
-            .args([Path::new(name), root])
+            .args([Path::new(name), root, directory])
             .env("INIT", INIT_SCRIPT)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -34,10 +34,16 @@ impl Authority {
 
     /// Returns a TLS server configuration whose certificate is for `name` and is valid between the two `years`.
     pub fn server(&self, name: &str, years: (i32, i32)) -> Arc<ServerConfig> {
+        self.server_for_names(&[name], years)
+    }
+
+    /// Like `server`, for a server with several names.
+    pub fn server_for_names(&self, names: &[&str], years: (i32, i32)) -> Arc<ServerConfig> {
         let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        let mut params =
+            CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
         // apk matches an IP address only against the common name.
-        params.distinguished_name.push(DnType::CommonName, name);
+        params.distinguished_name.push(DnType::CommonName, names[0]);
         params.not_before = rcgen::date_time_ymd(years.0, 1, 1);
         params.not_after = rcgen::date_time_ymd(years.1, 1, 1);
         let certificate = params.signed_by(&key, &self.issuer).unwrap();

@@ -1,0 +1,104 @@
+//! The real `hf`, conda, pixi and `go` on a client with systemd. One local server stands in for all their public
+//! servers, under the names that the tools themselves have.
+
+use std::net::TcpListener;
+use std::path::Path;
+
+use imirror_tests::machine::Machine;
+use imirror_tests::netns::Lan;
+use imirror_tests::node::Node;
+use imirror_tests::origin::{Origin, Page};
+use imirror_tests::tls::Authority;
+use imirror_tests::{content, sha256};
+use tempfile::TempDir;
+
+const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+const CONDA_PACKAGE: &str = "/conda-forge/noarch/lab-1.0-0.tar.bz2";
+const GO_ARCHIVE: &str = "/example.org/lab/@v/v1.0.0.zip";
+const MODEL_STORAGE: &str = "/storage/model";
+
+/// Prints the hosts that the setup has read from conda and Go, and the Hub's host as its client knows it.
+const PRINT_HOSTS: &str = r#"grep -o 'https://[^/]*' /etc/pixi/config.toml | cut -d / -f 3 | uniq
+    sed -n 's,.*:3143/go/\([^/]*\)/\([^|]*\)|.*,\1 \2,p' /run/imirror-settings/go.sh
+    python -c 'from huggingface_hub.constants import ENDPOINT; print(ENDPOINT.split("/")[2])'"#;
+
+/// Logs in with an empty home directory, and downloads one thing with each tool.
+const DOWNLOAD_ALL: &str = r#"export HOME=$(mktemp -d); cd; [ ! -e /etc/profile.d/imirror.sh ] || . /etc/profile.d/imirror.sh
+    export SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt; export REQUESTS_CA_BUNDLE=$SSL_CERT_FILE
+    export CONDA_PKGS_DIRS=$HOME/pkgs CONDA_NUMBER_CHANNEL_NOTICES=0 HF_HUB_DISABLE_UPDATE_CHECK=1
+    hf download lab/tiny model.bin --local-dir . >&2; sha256sum model.bin
+    cp /mnt/project/* .; go mod download; cat go/pkg/mod/example.org/lab@v1.0.0/payload
+    pixi init --channel conda-forge workspace >&2; (cd workspace; pixi add lab >&2; cat pixi.lock)
+    conda create -qy -p ./env --override-channels -c conda-forge lab >&2; cat env/share/payload env/conda-meta/lab-*"#;
+
+fn publish_model(origin: &Origin, hub: &str, model: Vec<u8>) {
+    let redirect = Page::new(Vec::new())
+        .without_validators()
+        .with_status(302)
+        .with_header(&format!("Location: https://{hub}{MODEL_STORAGE}"))
+        .with_header(&format!("X-Linked-Etag: \"{}\"", sha256(&model)))
+        .with_header(&format!("X-Linked-Size: {}", model.len()))
+        .with_header(&format!("X-Repo-Commit: {COMMIT}"));
+    for revision in ["main", COMMIT] {
+        origin.put(&format!("/lab/tiny/resolve/{revision}/model.bin"), redirect.clone());
+    }
+    origin.put(MODEL_STORAGE, Page::new(model));
+}
+
+#[test]
+fn real_clients_download_through_the_node_leave_no_trace_and_go_on_without_it() {
+    let tools = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("target/language-tools");
+    assert!(tools.join("bin/hf").exists(), "tests/run installs the clients for this test");
+    let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), Authority::default());
+    let (bundle, hosts) = (dir.path().join("ca.pem"), dir.path().join("hosts"));
+    std::fs::write(&bundle, authority.pem()).unwrap();
+    std::fs::write(&hosts, "").unwrap();
+    let with_hosts = format!("mount --bind {} /etc/hosts; exec \"$@\"", hosts.display());
+    let mut node = Node::on(lan.host(0), "node", "")
+        .with_variable("SSL_CERT_FILE", bundle.to_str().unwrap())
+        .wrapped_in(&["unshare", "--mount", "sh", "-ec", &with_hosts, "sh"]);
+    node.run();
+
+    let client = Machine::start_with_directory(Path::new("/"), &tools, lan.host(1), "client");
+    let shell = |script: &str| client.shell(&format!("set -e; PATH={}/bin:$PATH\n{script}", tools.display()));
+    std::fs::write(client.path("/etc/ssl/certs/ca-certificates.crt"), authority.pem()).unwrap();
+    std::fs::write(client.shared().join("publish.py"), include_str!("../fixtures/publish_languages.py")).unwrap();
+    // The setup adds one file to conda's installation, which must not reach the shared copy.
+    shell(&format!(
+        "rm -rf /etc/conda /etc/pixi /etc/profile.d/*; : >/etc/environment; python publish.py; mkdir /run/upper /run/work
+         mount -t overlay -o lowerdir={0},upperdir=/run/upper,workdir=/run/work overlay {0}",
+        tools.display()
+    ));
+    let families = "--family conda --family pixi --family go --family huggingface";
+    let output = shell(&format!("curl -fsS http://{}/-/setup | sh -s -- {families} 2>&1", node.address()));
+    assert_eq!(output.matches("from now on:").count(), 4, "{output}");
+
+    let names = shell(PRINT_HOSTS);
+    let (names, address): (Vec<_>, _) = (names.split_whitespace().collect(), lan.uplink().address());
+    let hosts_line = format!("{address} {}\n", names.join(" "));
+    std::fs::write(&hosts, &hosts_line).unwrap();
+    shell(&format!("printf '{hosts_line}' >>/etc/hosts"));
+    let listener = lan.uplink().within(|| TcpListener::bind((address, 443)).unwrap());
+    let origin = Origin::start_tls_on(listener, authority.server_for_names(&names, (2000, 2100)));
+    origin.put_tree(&client.shared().join("served"));
+    let model = content(1, 300_000);
+    publish_model(&origin, names.last().unwrap(), model.clone());
+
+    let assert_all_downloaded = || {
+        let output = shell(DOWNLOAD_ALL);
+        for expected in [&sha256(&model), "go payload", "conda payload"] {
+            assert!(output.contains(expected), "{output}");
+        }
+        assert!(output.matches(CONDA_PACKAGE).count() >= 2 && !output.contains("127.0.0.1"), "{output}");
+    };
+    assert_all_downloaded();
+    for path in [MODEL_STORAGE, CONDA_PACKAGE, GO_ARCHIVE] {
+        let requests = origin.requests(path);
+        assert!(requests.len() == 1 && requests[0].headers.contains_key("via"), "{path}: {requests:?}");
+    }
+    node.stop();
+    assert_all_downloaded();
+
+    shell("/usr/local/sbin/imirror-setup --undo");
+    assert_eq!(shell("find /etc /usr/local/lib /run/upper -name '*imirror*' -o -path '/etc/pixi/*'"), "");
+}
