@@ -35,11 +35,12 @@ const SETUP_PARTS: &str = sources!(
     "setup/tools.sh",
 );
 
-/// The name and text of each program that the setup script can install. `client.sh` is the common prefix of the shell
-/// programs that have no `#!` line, and the setup script uses its functions too.
+/// The name and text of each program that the setup script can install. `environment.sh` and `client.sh` are the
+/// common prefix of all shell programs, and the setup script uses the functions of `client.sh` too.
 pub const PROGRAMS: &[(&str, &str)] = &[
-    ("client.sh", sources!("shared/client.sh")),
-    ("apt.pl", sources!("apt/transport.pl")),
+    ("client.sh", sources!("shared/client.sh", "shared/urls.sh")),
+    ("environment.sh", sources!("shared/environment.sh")),
+    ("apt.pl", sources!("apt/state.pl", "apt/routing.pl", "apt/nodes.pl", "apt/processes.pl", "apt/transport.pl")),
     ("dnf-repositories", sources!("dnf/map_repositories.sh")),
     ("dnf4.py", sources!("dnf/dnf4_plugin.py")),
     ("dnf5", sources!("dnf/dnf5_action.sh")),
@@ -49,7 +50,16 @@ pub const PROGRAMS: &[(&str, &str)] = &[
         sources!("shared/write_back.sh", "dnf/parse_config.sh", "dnf/service_changes.sh", "dnf/repo_copies.sh"),
     ),
     ("microdnf", sources!("dnf/microdnf_wrapper.sh")),
-    ("zypper", sources!("shared/wrapper.sh", "zypper/wrapper.sh")),
+    (
+        "zypper",
+        sources!(
+            "shared/wrapper.sh",
+            "zypper/repositories.sh",
+            "zypper/copies.sh",
+            "zypper/service.sh",
+            "zypper/wrapper.sh"
+        ),
+    ),
     ("zypper-url", sources!("shared/wrapper.sh", "zypper/url_resolver.sh")),
     ("pacman", sources!("shared/wrapper.sh", "shared/write_back.sh", "pacman/wrapper.sh")),
     ("apk", sources!("shared/wrapper.sh", "apk/wrapper.sh")),

@@ -42,6 +42,7 @@ mod republished;
 mod server;
 mod setup;
 mod setup_dnf;
+mod setup_hooks;
 mod setup_parallel;
 mod setup_recipes;
 mod setup_report;

@@ -402,7 +402,7 @@ fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
         ("/etc/ssl/certs/ca-certificates.crt", authority.pem().to_owned()),
     ]);
     let output = client.sh(&format!("curl -fsS http://{}/-/setup | sh -s -- --family apt", node.address()));
-    for why in ["a query string or a token", "its packages are not signed", "a user name and a password"] {
+    for why in ["a query string or a token", "only HTTPS protects", "a user name and a password"] {
         assert!(output.contains(why), "{why}: {output}");
     }
     client.sh(APT);

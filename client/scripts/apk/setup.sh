@@ -3,16 +3,22 @@
 
 FAMILIES="$FAMILIES apk"
 
+# Sets $place to the path that exists if apk is installed.
+# Reads $root.
 apk_place() {
   place=/etc/apk
   # apk 3 does not need the `repositories` file; the directory is enough.
   [ ! -e "$root/etc/apk/repositories" ] || place=/etc/apk/repositories
 }
 
+# Stages the wrapper.
+# Sets $place.
 apk_files() {
   in_path apk
 }
 
+# Tests the wrapper.
+# Sets $why if it fails.
 apk_check() {
   check_in_path apk libfetch/2.0
 }

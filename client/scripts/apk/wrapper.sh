@@ -3,30 +3,33 @@
 # between mirrors, and it names cached indexes after their URLs. The wrapper therefore waits for apk to exit. It runs
 # apk again if the node went down, and it renames the indexes so that apk also finds them without the wrapper.
 
-# Parses apk's arguments to find the subcommand and the files that apk will read.
-options() { # ARGUMENTS
-  command='' unchecked='' offline='' uncached='' root='' arch='' file='' cache=''
+# Parses apk's options to find the subcommand and the files that apk will read.
+# Sets $command, $is_signed, $is_offline, $is_uncached, $root, $arch, $repositories_file, $cache.
+parse_options() { # ARGUMENT…
+  command='' is_signed=yes is_offline='' is_uncached='' root='' arch='' repositories_file='' cache=''
   while [ $# -gt 0 ]; do
     case $1 in
       --) break ;;
       # apk accepts abbreviated option names.
-      --allow-u*) unchecked=yes ;;
-      --no-network | --network=no | --simulate | -s | --help | -h | --version | -V | --print-arch) offline=yes ;;
-      --no-cache | --cache=no) uncached=yes ;;
+      --allow-u*) is_signed='' ;;
+      --no-network | --network=no | --simulate | -s | --help | -h | --version | -V | --print-arch) is_offline=yes ;;
+      --no-cache | --cache=no) is_uncached=yes ;;
       --root=*) root=${1#*=} ;;
       --arch=*) arch=${1#*=} ;;
       --cache-dir=*) cache=${1#*=} ;;
-      --repositories-file=*) file=${1#*=} ;;
+      --repositories-file=*) repositories_file=${1#*=} ;;
       --*=*) ;;
-      --root | -p | --arch | --cache-dir | --repositories-file | --repository | -X | --repository-config | --cache-max-age | --keys-dir | \
-        --progress-fd | --timeout | --wait | --preupgrade-depends | --uvol-manager | --virtual | -t | --output | -o)
+      --root | -p | --arch | --cache-dir | --repositories-file | --repository | -X | --repository-config | \
+        --cache-max-age | --keys-dir | --progress-fd | --timeout | --wait | --preupgrade-depends | --uvol-manager | \
+        --virtual | -t | --output | -o)
+        # If the value is missing, let apk report the error.
+        [ $# -gt 1 ] || { is_offline=yes && break; }
         case $1 in
           --root | -p) root=$2 ;;
           --arch) arch=$2 ;;
           --cache-dir) cache=$2 ;;
-          --repositories-file) file=$2 ;;
+          --repositories-file) repositories_file=$2 ;;
         esac
-        [ $# -gt 1 ] || break
         shift
         ;;
       -p?*) root=${1#-p} ;;
@@ -37,21 +40,28 @@ options() { # ARGUMENTS
   done
 }
 
-# Parses the options in apk 3's configuration file, one per line, and then those on the command line.
-all_options() { # ARGUMENTS
-  settings=${APK_CONFIG:-/etc/apk/config}
-  [ -e "$settings" ] || settings=/lib/apk/config
-  [ ! -r "$settings" ] || while read -r name value || [ -n "$name" ]; do
-    name=${name%%#*} value=${value%%#*}
-    [ -z "$name" ] || set -- "--$name${value:+=${value%"${value##*[! ]}"}}" "$@"
-  done <"$settings"
-  options "$@"
+# Parses the options in apk 3's configuration file, one per line, and then those on the command line. Fails if the
+# configuration or the repository list is a pipe, which only apk may read.
+# Reads $APK_CONFIG. Sets the variables of `parse_options`.
+parse_arguments() { # ARGUMENT…
+  config=${APK_CONFIG:-/etc/apk/config}
+  [ -e "$config" ] || config=/lib/apk/config
+  if [ -r "$config" ]; then
+    is_rereadable "$config" || [ "$config" = /dev/null ] || return
+    while read -r name value || [ -n "$name" ]; do
+      name=${name%%#*} value=${value%%#*}
+      [ -z "$name" ] || set -- "--$name${value:+=${value%"${value##*[! ]}"}}" "$@"
+    done <"$config"
+  fi
+  parse_options "$@"
+  [ "${repositories_file:-/dev/null}" = /dev/null ] || is_rereadable "$repositories_file"
 }
 
 # Succeeds if the subcommand downloads indexes or packages. Without a cache, every subcommand that reads an index
 # downloads it.
-fetches() {
-  case $offline$command:$uncached in
+# Reads $command, $is_offline, $is_uncached.
+may_download() {
+  case $is_offline$command:$is_uncached in
     add:* | fix:* | update:* | upgrade:* | fetch:* | cache:* | manifest:*) ;;
     del:yes | dot:yes | info:yes | list:yes | policy:yes | query:yes | search:yes | stats:yes | version:yes) ;;
     *) return 1 ;;
@@ -60,9 +70,11 @@ fetches() {
 
 # --- Repository lines have the form `[v2|v3|ndx] [@TAG] URL [COMPONENT…]` or `set [-default] NAME=VALUE`
 
-read_repositories() {
-  if [ -n "$file" ]; then
-    cat "$file"
+# Prints all repository lists that apk reads.
+# Reads $repositories_file, $root.
+print_repositories() {
+  if [ -n "$repositories_file" ]; then
+    cat "$repositories_file"
     return
   fi
   cat "$root/etc/apk/repositories"
@@ -70,185 +82,189 @@ read_repositories() {
     case $list in
       "$root/lib/"*) [ ! -e "$root/etc/apk/repositories.d/${list##*/}" ] || continue ;;
     esac
-    echo
-    cat "$list"
+    [ ! -e "$list" ] || { echo && cat "$list"; }
   done
 } 2>/dev/null
 
-newline='
-'
-# Substitutes each ${NAME} in TEXT and stores the result in $expanded.
-expand() { # TEXT
-  expanded=$1
-  while :; do
-    case $expanded in *\$\{*\}*) ;; *) return ;; esac
-    variable=${expanded#*\$\{}
-    variable=${variable%%\}*}
-    value=${variables##*"$newline$variable="}
-    [ "$value" != "$variables" ] || return
-    expanded=${expanded%%\$\{*}${value%%"$newline"*}${expanded#*\$\{*\}}
-  done
+# Generates the repository list that uses the node. A `#+` comment names each cached index with its upstream URL and its
+# URL on the node, and a `#-` comment gives the reason why a repository is not cached.
+# Reads $program and the variables of `parse_options`. Sets $repositories, $arch, $variables, $node.
+generate_repositories() {
+  [ -n "$arch" ] || read -r arch <"$root/etc/apk/arch" || arch=$("$program" --print-arch </dev/null) ||
+    arch=$(uname -m | sed -e 's/^i.86$/x86/' -e 's/^armv7l$/armv7/')
+  repositories='' variables=${newline}APK_ARCH=$arch$newline
+  original_repositories=$(print_repositories)
+  set -f
+  for_each_line "$original_repositories" add_repository
+  set +f
+} 2>/dev/null
+
+# Appends one line to the generated list.
+# Reads $line, $is_signed. Sets $repositories, $variables, $kind, $node.
+add_repository() {
+  # shellcheck disable=SC2086
+  set -- $line
+  case $1 in
+    \#*) return 0 ;;
+    set) set_variable "$2" "${line%%=*}" "${line#*=}" ;;
+    v[23] | ndx | @* | *://* | \$*)
+      kind='' tag=''
+      case $#:$1 in 1:*) ;; *:v[23] | *:ndx) kind=$1 && shift ;; esac
+      case $#:$1 in 1:*) ;; *:@*) tag=$1 && shift ;; esac
+      expand_variables "$1"
+      if map_to_node "$expanded" "$is_signed"; then
+        shift
+        line="${kind:+$kind }${tag:+$tag }$at${*:+ $*}"
+        add_indexes "$expanded" "$at" "$@"
+      else
+        case $expanded in http*) repositories="$repositories#- $expanded: $why$newline" ;; esac
+      fi
+      ;;
+  esac
+  repositories=$repositories$line$newline
 }
 
-put_node_in_front() {
-  variables=${newline}APK_ARCH=$arch$newline
-  set -f
-  while IFS= read -r line || [ -n "$line" ]; do
-    # shellcheck disable=SC2086
-    set -- $line
-    case $1 in
-      \#*) ;;
-      set) remember "$2" "${line%%=*}" "${line#*=}" ;;
-      v[23] | ndx | @* | *://* | \$*)
-        kind='' tag=''
-        case $1 in v[23] | ndx) kind=$1 && shift ;; esac
-        case $1 in @*) tag=$1 && shift ;; esac
-        expand "$1"
-        if is_for_node "$expanded" "$signed"; then
-          shift
-          line="${kind:+$kind }${tag:+$tag }$at${*:+ $*}"
-          indexes "$expanded" "$at" "$@"
-        else
-          case $expanded in http*) printf '#- %s: %s\n' "$expanded" "$why" ;; esac
-        fi
-        ;;
-    esac
-    printf '%s\n' "$line"
+# Substitutes each ${NAME} in TEXT, and stops at an unknown name.
+# Reads $variables. Sets $expanded.
+expand_variables() { # TEXT
+  expanded='' unexpanded=$1
+  while :; do
+    case $unexpanded in *\$\{*\}*) ;; *) break ;; esac
+    variable=${unexpanded#*\$\{}
+    value=${variables##*"$newline${variable%%\}*}="}
+    [ "$value" != "$variables" ] || break
+    expanded=$expanded${unexpanded%%\$\{*}${value%%"$newline"*} unexpanded=${variable#*\}}
   done
+  expanded=$expanded$unexpanded
 }
 
 # Records a variable. A default does not override an existing value.
-remember() { # [-default] "set … NAME" VALUE
+# Sets $variables.
+set_variable() { # [-default] "set … NAME" VALUE
   name=${2##*[[:space:]]}
   case $1$variables in -default*"$newline$name="*) return ;; esac
-  expand "$3"
+  expand_variables "$3"
   variables=$variables$name=$expanded$newline
 }
 
-# Prints a `#+` comment for each index, with its upstream URL and its URL on the node.
-indexes() { # URL NODE_URL [COMPONENT…]
-  own=${1%/} there=${2%/}
+# Appends a `#+` comment for each index of a repository.
+# Reads $kind, $arch. Sets $repositories.
+add_indexes() { # URL NODE_URL [COMPONENT…]
+  upstream_url=${1%/} node_url=${2%/}
   shift 2
-  case $kind:$own in
+  case $kind:$upstream_url in
     ndx:* | :*.adb | :*.tar.gz)
-      printf '#+ %s %s\n' "$own" "$there"
+      repositories="$repositories#+ $upstream_url $node_url$newline"
       return
       ;;
     v3:*) index=$arch/Packages.adb ;;
     *) index=$arch/APKINDEX.tar.gz ;;
   esac
   for component in "${@:-}"; do
-    expand "$component"
-    printf '#+ %s %s\n' "$own/${expanded:+$expanded/}$index" "$there/${expanded:+$expanded/}$index"
+    expand_variables "$component"
+    index_path=${expanded:+$expanded/}$index
+    repositories="$repositories#+ $upstream_url/$index_path $node_url/$index_path$newline"
   done
 }
 
-with_node() {
-  signed=yes
-  [ -z "$unchecked" ] || signed=''
-  [ -n "$arch" ] || read -r arch <"$root/etc/apk/arch" || arch=$("$program" --print-arch) ||
-    arch=$(uname -m | sed -e 's/^i.86$/x86/' -e 's/^armv7l$/armv7/')
-  read_repositories | put_node_in_front
-} 2>/dev/null
+# Maps a repository from the command line to the node, unless it must bypass the cache.
+# Reads $is_signed. Sets $at (the URL to use), $repositories, $node.
+map_extra_repository() { # URL
+  kind=''
+  if map_to_node "$1" "$is_signed"; then add_indexes "$1" "$at"; else at=$1; fi
+}
 
 # --- apk names a cached index after a digest of its URL: SHA-256 in apk 3, SHA-1 in earlier versions
 
-# Makes indexes cached under the upstream URL available under the node's URL. With `back`, moves them the other way.
-share_indexes() { # [back]
-  folder=$root/${cache:-etc/apk/cache}
-  [ -n "$cache" ] || [ -d "$folder" ] || folder=$root/var/cache/apk
-  sed -n 's/^#+ //p' "$work/repositories" | while read -r own there; do
-    for sum in sha1sum sha256sum; do
-      own_name=$folder/APKINDEX.$(printf %s "$own" | $sum | cut -c 1-8).tar.gz
-      there_name=$folder/APKINDEX.$(printf %s "$there" | $sum | cut -c 1-8).tar.gz
-      if [ -z "$1" ]; then
-        share "$own_name" "$there_name"
-      else
-        share "$there_name" "$own_name"
-        rm -f "$there_name"
-      fi
-    done
+# Makes the indexes that are cached under their upstream URLs available under the node's URLs.
+# Reads $repositories, $root, $cache, $is_uncached. Sets $cache_directory, and $index_names to words of the form
+# UPSTREAM_NAME:NODE_NAME.
+link_indexes() {
+  cache_directory=$root/${cache:-etc/apk/cache} index_names=''
+  [ -n "$cache" ] || [ -d "$cache_directory" ] || cache_directory=$root/var/cache/apk
+  [ -n "$is_uncached" ] || for_each_line "$repositories" link_index
+} 2>/dev/null
+
+# Links the index that a `#+` comment names.
+# Reads $line, $cache_directory. Sets $index_names.
+link_index() {
+  case $line in '#+ '*) line=${line#??\ } ;; *) return 0 ;; esac
+  for sum in sha1sum sha256sum; do
+    name_index $sum "${line% *}" && upstream_name=$name
+    name_index $sum "${line##* }"
+    index_names="$index_names $upstream_name:$name"
+    set -- "$cache_directory/$upstream_name" "$cache_directory/$name"
+    [ ! -e "$1" ] || ln -f "$1" "$2" || cp -p "$1" "$2" || rm -f "$2"
+  done
+}
+
+# Sets $name to the file name of a cached index.
+name_index() { # SUM_PROGRAM URL
+  name=$(printf %s "$2" | "$1")
+  name=APKINDEX.${name%"${name#????????}"}.tar.gz
+}
+
+# Moves the indexes back to the names of their upstream URLs.
+# Reads $index_names, $cache_directory.
+restore_indexes() {
+  for pair in $index_names; do
+    set -- "$cache_directory/${pair#*:}" "$cache_directory/${pair%:*}"
+    # `mv` fails or does nothing if apk has kept the index, because both names are then links to one file.
+    [ ! -e "$1" ] || mv -f "$1" "$2"
+    [ ! -e "$1" ] || rm -f "$1"
   done
 } 2>/dev/null
 
-# Atomically replaces TARGET with a hard link to SOURCE, or with a copy.
-share() { # SOURCE TARGET
-  [ -e "$1" ] || return
-  { ln "$1" "$2.imirror" || cp -p "$1" "$2.imirror"; } && mv -f "$2.imirror" "$2"
-  rm -f "$2.imirror"
-}
-
 # --- Running apk
 
-# Runs apk with the repositories redirected to the node.
-run() { # ARGUMENTS
-  count=$#
-  while [ "$count" -gt 0 ]; do
-    word=$1
+# Runs apk with the repositories redirected to the node. Fails without running apk if no repository uses the node.
+# Reads $repositories. Sets $status, $is_interrupted.
+run_with_node() { # ARGUMENT…
+  previous=''
+  for word; do
     shift
-    count=$((count - 1))
-    case $word in
-      --repositories-file)
-        shift
-        count=$((count - 1))
-        continue
-        ;;
-      --repositories-file=*) continue ;;
-      --repository=* | -X?*)
-        url=${word#--repository=}
-        url=${url#-X}
-        word=${word%"$url"}$(additional "$url")
-        ;;
-      --repository | -X)
-        set -- "$@" "$word"
-        word=$(additional "$1")
-        shift
-        count=$((count - 1))
-        ;;
+    case $previous:$word in
+      --:*) set -- "$@" "$word" && continue ;;
+      --repositories-file:*) word='' ;;
+      --repository:* | -X:*) map_extra_repository "$word" && set -- "$@" "$at" ;;
+      *:--repositories-file | *:--repositories-file=*) ;;
+      *:--repository=*) map_extra_repository "${word#*=}" && set -- "$@" "--repository=$at" ;;
+      *:-X?*) map_extra_repository "${word#-X}" && set -- "$@" "-X$at" ;;
+      *) set -- "$@" "$word" ;;
     esac
-    set -- "$@" "$word"
+    previous=$word
   done
-  share_indexes ''
-  run_and_wait apk_by_node "$@"
-  share_indexes back
+  case $newline$repositories in *"$newline#+ "*) ;; *) return 1 ;; esac
+  list=$(mktemp 2>/dev/null) || return
+  { printf %s "$repositories" >"$list"; } 2>/dev/null || { rm -f "$list" && return 1; }
+  link_indexes
+  run_and_wait exec_with_node --repositories-file "$list" "$@"
+  restore_indexes
+  rm -f "$list"
 }
 
-apk_by_node() { # ARGUMENTS
-  bypass_proxy
-  exec "$program" --repositories-file "$work/repositories" "$@"
-}
-
-# Prints the node's URL for a repository given on the command line, or the original URL if it must bypass the cache.
-additional() { # URL
-  if is_for_node "$1" "$signed"; then
-    kind=''
-    # `indexes` appends only comments, so this does not add a repository to the list.
-    indexes "$1" "$at" >>"$work/repositories"
-    printf '%s\n' "$at"
-  else
-    printf '%s\n' "$1"
-  fi
-}
-
-# Succeeds unless apk should be run again without the node. A second run is safe, because apk does only the remaining
-# work. The exception is `fix`, which would repeat it.
-is_done() {
-  [ "$status" = 0 ] || [ -n "$stopped" ] || [ "$command" = fix ] || is_node "$node"
+# Succeeds if apk failed because the node went down. A second run is safe, because apk does only the remaining work. The
+# exception is `fix`, which would repeat it.
+# Reads $status, $is_interrupted, $command, $node.
+needs_second_run() {
+  [ "$status" != 0 ] && [ -z "$is_interrupted" ] && [ "$command" != fix ] && ! is_node "$node"
 }
 
 if [ "$1" = --imirror ]; then
-  program=apk IMIRROR_CHECK=yes
-  all_options "$@"
-  find_node && with_node
+  program=false IMIRROR_CHECK=yes
+  # The report does not need apk itself.
+  for file in /usr/bin/apk /usr/sbin/apk /sbin/apk; do [ ! -x $file ] || is_wrapper $file || program=$file; done
+  unset_node_proxy
+  parse_arguments "$@" && generate_repositories && printf %s "$repositories"
   exit 0
 fi
 find_program apk
-all_options "$@"
-if fetches && find_node && work=$(mktemp -d); then
-  with_node >"$work/repositories"
-  run "$@"
-  rm -rf "$work"
-  ! is_done || exit "$status"
-  printf 'imirror: %s has stopped responding. Running apk again without the cache.\n' "$node" >&2
+if parse_arguments "$@" && may_download; then
+  unset_node_proxy
+  generate_repositories
+  if run_with_node "$@"; then
+    needs_second_run || exit "$status"
+    printf 'imirror: %s has stopped responding. Running apk again without the cache.\n' "$node" >&2
+  fi
 fi
-exec "$program" "$@"
+exec_as_caller "$program" "$@"

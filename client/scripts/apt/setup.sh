@@ -4,52 +4,66 @@
 
 FAMILIES="$FAMILIES apt"
 
+# Sets $place to the path that exists if apt is installed.
 apt_place() {
   place=/etc/apt/apt.conf.d
 }
 
+# Stages the transport and its settings.
+# Reads $HERE.
 apt_files() {
   write "$HERE/apt/transport.pl" 644 program apt.pl
-  for scheme in http https; do write "$HERE/apt/$scheme" 755 apt_starter "$scheme"; done
+  for scheme in http https; do write "$HERE/apt/$scheme" 755 apt_launcher "$scheme"; done
   write /etc/apt/apt.conf.d/imirror.conf 644 apt_settings
   write /etc/apt/apt.conf.d/00-imirror.conf 644 apt_defaults
 }
 
 # Prints the launcher of the transport. The launcher falls back to apt's own transport if transport.pl is damaged or
-# Perl does not run, as can happen during an upgrade.
-apt_starter() { # SCHEME
+# Perl does not run, as can happen during an upgrade. It does not fall back after status 42 or a signal, because apt has
+# then already sent its requests. It removes the variables that change how Perl loads code or encodes its input.
+# Reads $HERE, $OURS.
+apt_launcher() { # SCHEME
+  launch="trap : INT; (unset PERL5OPT PERL5LIB PERLLIB PERLIO PERL_UNICODE PERL_SIGNALS"
+  launch="$launch; exec /usr/bin/perl $HERE/apt/transport.pl $1 \$PPID) 3>&2 2>/dev/null"
   cat <<END
 #!/bin/sh
-# $OURS. A program for sh, and a file of settings for apt, to which the next line is a comment.
-//usr/bin/perl $HERE/apt/transport.pl --whole </dev/null 2>/dev/null; [ \$? != 42 ] || exec /usr/bin/perl $HERE/apt/transport.pl $1; exec /usr/lib/apt/methods/$1
-imirror "";
+# $OURS. This file is both a shell script and an apt configuration file.
+# apt reads the rest of a line after // as a comment, and the shell never reaches the last line.
+imirror=//; $launch; case \$? in 42 | 129 | 130 | 137 | 143) exit ;; esac; exec /usr/lib/apt/methods/$1
+"";
 END
 }
 
-# apt fails if a configured transport is missing. If a configuration index is missing, it only warns and skips the rest
-# of the file. Naming the launchers as indexes therefore disables these settings when a launcher has been deleted.
+# Prints the settings that select the transport. apt fails if a configured transport is missing. If a configuration
+# index is missing, it only warns and skips the rest of the file. Naming the launchers as indexes therefore disables
+# these settings when a launcher has been deleted.
+# Reads $HERE, $OURS, $SELF.
 apt_settings() {
   cat <<END
 // $OURS; $SELF --undo deletes it.
-// If a program is missing, apt stops reading here, says so, and goes on without it. The dots lead out of a folder that apt takes for the root (RootDir).
+// If one of these two files is missing, apt prints a warning, skips the rest of this file and uses its own transports.
 #x-apt-configure-index "$HERE/apt/http";
 #x-apt-configure-index "$HERE/apt/https";
+// The leading /../ components keep the paths valid when RootDir is set.
 Dir::Bin::Methods::http "/../../../../../../../..$HERE/apt/http";
 Dir::Bin::Methods::https "/../../../../../../../..$HERE/apt/https";
 END
 }
 
-# apt reads this file first, so the administrator's own settings override it. The number is $QUEUE in apt.pl.
+# Prints the defaults. apt reads this file first, so the administrator's own settings override it. The number is $QUEUE
+# in state.pl.
+# Reads $OURS, $SELF.
 apt_defaults() {
   cat <<END
 // $OURS; $SELF --undo deletes it.
-// The number of requests that apt hands to a transport at once. The imirror transport pipelines that many only to a node.
+// The number of requests that apt hands to a transport at once. imirror pipelines that many only to a node.
 Acquire::Max-Pipeline-Depth "32";
 END
 }
 
 # Tests the transport by downloading only the Release files into a temporary directory. The transport reports the source
 # of each file.
+# Reads $work, $alive. Sets $why if it fails, and $node and $user_agent.
 apt_check() {
   # apt downloads as an unprivileged user, which needs access to this directory.
   chmod 711 "$work" && mkdir -m 755 "$work/apt"
@@ -65,26 +79,55 @@ END
     sed -n 's/^\(Acquire::IndexTargets::[^:]*::[^:]*\)$/\1::DefaultEnabled "no";/p' >>"$work/apt/conf"
   mkdir -p "$work/apt/lists/partial"
   chown "$(apt-config dump APT::Sandbox::User --format '%v')" "$work/apt/lists/partial" 2>/dev/null
-  timeout 60 apt-get -q -c "$work/apt/conf" update >"$work/apt/said" 2>&1 </dev/null
-  if grep -q -e 'did not start correctly' -e 'Failed to exec method' -e 'could not be found' "$work/apt/said"; then
-    why="apt cannot run the imirror transport: $(sed -n 's/^E: //p' "$work/apt/said" | sed q)"
+  IMIRROR_CHECK=yes timeout 60 apt-get -q -c "$work/apt/conf" update >"$work/apt/output" 2>&1 </dev/null
+  if grep -q -e 'did not start correctly' -e 'Failed to exec method' -e 'could not be found' "$work/apt/output"; then
+    why="apt cannot run the imirror transport: $(sed -n 's/^E: //p' "$work/apt/output" | sed q)"
     return 1
   fi
-  if grep -Eq '^Get:[0-9]+ https?:' "$work/apt/said" && ! grep -q 'imirror: ' "$work/apt/said"; then
+  if grep -Eq '^Get:[0-9]+ https?:' "$work/apt/output" && ! grep -q 'imirror: ' "$work/apt/output"; then
     why='apt did not run the imirror transport: either Perl failed, or another setting selects a different transport'
     return 1
   fi
-  sed -n 's|^imirror: \(https\{0,1\}://.*/\(In\)\{0,1\}Release: \)|\1|p' "$work/apt/said" >"$work/apt/files"
+  sed -n 's|^imirror: \(https\{0,1\}://.*/\(In\)\{0,1\}Release: \)|\1|p' "$work/apt/output" \
+    >"$work/apt/files"
+  user_agent='Debian APT-HTTP/1.3'
   while IFS= read -r line; do
-    url=${line%%Release: *}Release why=${line#*Release: }
-    host=${url#*://}
-    case $why in
-      "from "*) ready "${host%%/*}" ;;
-      *)
-        # apt reports only the status code, so repeat the request to get the node's reason.
-        case $why in "$alive: "*) user_agent='Debian APT-HTTP/1.3' && at_node "$url" && request 10 "$at" ;; esac
-        leave "[$(say "${url%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')]: $why"
-        ;;
-    esac
+    apt_report_source "${line%%Release: *}Release" "${line#*Release: }"
   done <"$work/apt/files"
+}
+
+# Reports whether a source is cached, given the transport's message about its Release file.
+# Reads $alive, $user_agent. Sets $node, $why.
+apt_report_source() { # URL MESSAGE
+  why=$2 host=${1#*://}
+  host=${host%%/*}
+  source_name=$(say "${1%/*}" | sed -e 's,/dists/, ,' -e 's,/[.]$,,')
+  case $why in
+    'from '*)
+      ready "$host"
+      return
+      ;;
+    'only HTTPS protects this source'*)
+      node=$alive
+      if ! serves_by_digest; then
+        why="$UNSIGNED, and $node runs an earlier version that cannot serve packages by digest"
+      elif request 10 "http://$node$PROBE?https://$host/"; then
+        leave "[$source_name]: $2. Its packages come from a node and are verified by their digests." 'Partly cached'
+        return
+      fi
+      ;;
+    *:[0-9]*': '*)
+      # apt reports only the status code, so repeat the request to get the node's reason.
+      node=${why%%: *}
+      at_node "$1" && request 10 "$at"
+      ;;
+  esac
+  leave "[$source_name]: $why"
+}
+
+# Succeeds if the node supports /by-digest/. It then rejects a request without a digest and names the expected form.
+# Reads $node, $user_agent. Sets $answer, $code, $why.
+serves_by_digest() {
+  request 10 "http://$node/by-digest/"
+  case ${answer:-} in *ALGORITHM:HEX*) ;; *) return 1 ;; esac
 }

@@ -1,4 +1,4 @@
-"""Written by imirror; `/usr/local/sbin/imirror-setup --undo` takes it away.
+"""Written by imirror; `/usr/local/sbin/imirror-setup --undo` deletes it.
 
 After dnf 4 has read its repositories, this plugin runs `dnf-repositories` to point them to a node for the current run.
 """
@@ -21,37 +21,38 @@ class Imirror(dnf.Plugin):
 
     def config(self) -> None:
         """Runs after dnf has read the repositories and applied the command-line options."""
-        if not self.ask_nodes(set()):
+        if not self.redirect_repositories(set()):
             return
         repos = self.base.repos
         enable = repos.enable_source_repos
 
         def enable_source_repos() -> None:
             """Redirects the source repositories, which some commands enable only after `config` has run."""
-            asked = {repo.id for repo in repos.iter_enabled()}
+            handled = {repo.id for repo in repos.iter_enabled()}
             enable()
-            self.ask_nodes(asked)
+            self.redirect_repositories(handled)
 
         repos.enable_source_repos = enable_source_repos
 
-    def ask_nodes(self, asked: 'set[str]') -> bool:
-        """Redirects the enabled repositories that are not in `asked`. Returns whether any setting changed."""
+    def redirect_repositories(self, handled: 'set[str]') -> bool:
+        """Redirects the enabled repositories that are not in `handled`. Returns whether any setting changed."""
         try:
-            repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in asked}
-            if asked and not repos or self.base.conf.cacheonly or not os.access(PROGRAM, os.X_OK):
+            repos = {repo.id: repo for repo in self.base.repos.iter_enabled() if repo.id not in handled}
+            if handled and not repos or self.base.conf.cacheonly or not os.access(PROGRAM, os.X_OK):
                 return False
-            read = f'basearch={self.base.conf.basearch}\n' + ''.join(repo.dump() for repo in repos.values())
+            settings = f'basearch={self.base.conf.basearch}\n' + ''.join(repo.dump() for repo in repos.values())
             # Use a file rather than a pipe, because dnf exits silently if it writes to a pipe that has no reader.
             with tempfile.TemporaryFile() as file:
-                file.write(read.encode(errors='replace'))
+                file.write(settings.encode(errors='replace'))
                 file.seek(0)
-                said = subprocess.run([PROGRAM, str(os.getpid())], stdin=file, stdout=subprocess.PIPE, check=False, timeout=60)
-            for line in said.stdout.decode().splitlines():
+                result = subprocess.run(
+                    [PROGRAM, str(os.getpid())], stdin=file, stdout=subprocess.PIPE, check=False, timeout=60)
+            for line in result.stdout.decode().splitlines():
                 repo_id, key, value = line.split(' ', 2)
                 setattr(repos[repo_id], key, {'baseurl': value.split(','), 'fastestmirror': False}.get(key, value))
             if 'IMIRROR_CHECK' in os.environ:
                 print('imirror: done', file=sys.stderr)
-            return bool(said.stdout)
+            return bool(result.stdout)
         except Exception:
             logger.debug('imirror', exc_info=True)
             return False

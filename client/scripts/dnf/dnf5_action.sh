@@ -1,33 +1,37 @@
-#!/bin/sh
-# Written by imirror; `/usr/local/sbin/imirror-setup --undo` takes it away.
-# libdnf5's `actions` plugin runs this script after reading the repositories. The script sends JSON requests on standard
-# output and reads the responses from standard input.
+
+# --- libdnf5's `actions` plugin runs this script after reading the repositories. The script sends JSON requests on
+# standard output and reads the responses from standard input.
+
 set -f
-newline='
-'
 [ -n "${IMIRROR_CHECK:-}" ] || exec 2>/dev/null
 exec 3<&0
 
-call() { # OPERATION DOMAIN ARGUMENTS
+# Sends one request, and exits if dnf5 does not respond.
+# Sets $reply.
+call_dnf() { # OPERATION DOMAIN ARGUMENTS
   printf '{"op":"%s","domain":"%s","args":{%s}}\n' "$@"
   IFS= read -r reply <&3 || exit 0
 }
 
-get() { # KEY…
+# Queries configuration options.
+# Sets $reply, and appends each response to $replies.
+query_options() { # KEY…
   for key; do
-    call get conf "\"key\":\"$key\""
+    call_dnf get conf "\"key\":\"$key\""
     replies=$replies$reply$newline
   done
 }
 
 # Prints the collected responses as `KEY=VALUE` and `ID.KEY=VALUE` lines.
-values() {
+# Reads $replies.
+print_values() {
   printf %s "$replies" | tr '}' '\n' |
-    sed -n -e 's,\\/,/,g' -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' | LC_ALL=C sort
+    sed -n -e 's,\\/,/,g' -e 's/.*"\(key\|name\)": "\([^"]*\)", "value": "\(.*\)".*/\2=\3/p' | sort
 }
 
 # Converts `ID.KEY=VALUE` lines to the format of .repo files.
-sections() {
+# Uses no variables.
+print_sections() {
   last=''
   while IFS= read -r line; do
     id=${line%%=*}
@@ -41,34 +45,37 @@ sections() {
 # dnf5 logs an error when an unset option is queried, and most repositories lack `metalink` or `mirrorlist`. The .repo
 # files show which of the two are set.
 # Prints an `ID` line for each repository and an `ID.KEY` line for each of those options.
-in_files() (
+# Reads $main.
+print_list_options() (
   set +f
-  for folder in $(printf '%s\n' "$main" | sed -n -e 's/,/ /g' -e 's/^reposdir=//p') /etc/dnf/repos.override.d /usr/share/dnf5/repos.override.d; do
-    cat "$folder"/*.repo
-  done 2>/dev/null | sed -n -e '/^\[/{s/^\[\([^]]*\).*/\1/;h;p;}' -e '/^\(metalink\|mirrorlist\)[ =]/{s/[ =].*//;G;s/\(.*\)\n\(.*\)/\2.\1/p;}'
+  for directory in $(printf '%s\n' "$main" | sed -n -e 's/,/ /g' -e 's/^reposdir=//p') /etc/dnf/repos.override.d \
+    /usr/share/dnf5/repos.override.d; do
+    cat "$directory"/*.repo
+  done 2>/dev/null | sed -n -e '/^\[/{s/^\[\([^]]*\).*/\1/;h;p;}' \
+    -e '/^\(metalink\|mirrorlist\)[ =]/{s/[ =].*//;G;s/\(.*\)\n\(.*\)/\2.\1/p;}'
 )
 
 replies=''
-get cacheonly cachedir user_agent reposdir
-call get vars '"name":"basearch"'
+query_options cacheonly cachedir user_agent reposdir
+call_dnf get vars '"name":"basearch"'
 replies=$replies$reply$newline
-main=$(values)
+main=$(print_values)
 case $main in *cacheonly=none*) ;; *) exit ;; esac
 replies=''
-get '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' '*.fastestmirror' \
-  '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle'
-written=$newline$(in_files)$newline
-for id in $(values | sed -n 's/\.enabled=1$//p'); do
+query_options '*.enabled' '*.baseurl' '*.proxy' '*.username' '*.sslclientcert' '*.pkg_gpgcheck' '*.repo_gpgcheck' \
+  '*.fastestmirror' '*.max_parallel_downloads' '*.max_downloads_per_mirror' '*.throttle'
+written=$newline$(print_list_options)$newline
+for id in $(print_values | sed -n 's/\.enabled=1$//p'); do
   for list in metalink mirrorlist; do
     case $written in
       *"$newline$id.$list$newline"*) ;;
       *"$newline$id$newline"*) continue ;;
     esac
-    get "$id.$list"
+    query_options "$id.$list"
     case $reply in *'"value": "'[!\"]*) break ;; esac
   done
 done
-{ printf '%s\n' "$main" && values | sections; } | /usr/local/lib/imirror/dnf-repositories "$PPID" | {
+{ printf '%s\n' "$main" && print_values | print_sections; } | "$HERE/dnf-repositories" "$PPID" | {
   kept=''
   while read -r id key new; do
     # If the command line sets a repository's URL, that URL wins, so leave the repository's other settings unchanged
@@ -76,7 +83,7 @@ done
     [ "$id" != "$kept" ] || continue
     # Such a repository bypasses the node, so the limit must not be raised. These lines come last.
     [ -z "$kept" ] || [ "$key" != max_parallel_downloads ] || continue
-    call set conf "\"key\":\"$id.$key\",\"value\":\"$new\""
+    call_dnf set conf "\"key\":\"$id.$key\",\"value\":\"$new\""
     node=${new#http://}
     case $key:$reply in baseurl:*"/${node%%/*}"* | [!b]*) ;; *) kept=$id ;; esac
   done

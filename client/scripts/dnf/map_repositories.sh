@@ -1,11 +1,11 @@
-# Maps dnf's repositories to a node. Standard input holds one section per repository, with its effective settings.
+
+# --- Maps dnf's repositories to a node. Standard input holds one section per repository, with its effective settings.
 # Standard output receives one `ID KEY VALUE` line for each setting to change in this run. The argument is the process
 # ID of dnf.
 # If IMIRROR_CHECK is set, a line on standard error reports for each repository whether a node served it, and if not,
 # why.
+
 set -f
-newline='
-'
 basearch='' cachedir=''
 # dnf's default for both `max_parallel_downloads` and `max_downloads_per_mirror`.
 DEFAULT_DOWNLOADS=3
@@ -13,7 +13,9 @@ DEFAULT_DOWNLOADS=3
 NODE_DOWNLOADS=15
 
 # Parses standard input and runs COMMAND at the end of each section.
-sections() { # COMMAND
+# Sets $id, a variable for each of the section's keys, $has_credentials, $is_limited, and from the lines before the
+# first section $basearch, $cachedir and $user_agent.
+for_each_section() { # COMMAND
   id=''
   while IFS= read -r line || [ -n "$line" ]; do
     value=''
@@ -22,8 +24,8 @@ sections() { # COMMAND
         [ -z "$id" ] || "$1"
         id=${line#?}
         id=${id%?}
-        baseurl='' metalink='' mirrorlist='' proxy='' is_private='' gpgcheck='' repo_gpgcheck='' enabled=1 fastestmirror=0
-        max_parallel_downloads='' is_limited=''
+        baseurl='' metalink='' mirrorlist='' proxy='' has_credentials='' gpgcheck='' repo_gpgcheck=''
+        enabled=1 fastestmirror=0 max_parallel_downloads='' is_limited=''
         ;;
       *=*)
         value=${line#*=}
@@ -37,7 +39,7 @@ sections() { # COMMAND
       *:metalink) metalink=$value ;;
       *:mirrorlist) mirrorlist=$value ;;
       *:proxy) proxy=$value ;;
-      *:username | *:sslclientcert) is_private=yes ;;
+      *:username | *:sslclientcert) has_credentials=yes ;;
       *:gpgcheck | *:pkg_gpgcheck) gpgcheck=$value ;;
       *:repo_gpgcheck) repo_gpgcheck=$value ;;
       *:fastestmirror) fastestmirror=$value ;;
@@ -52,53 +54,66 @@ sections() { # COMMAND
   [ -z "$id" ] || "$1"
 }
 
-repository() {
+# Prints the plan for one repository. Probes run in the background, so that they run in parallel.
+# Reads the variables of `for_each_section`. Sets $changes, $at, $proxy, $results_of_last_hour,
+# $results_of_last_minutes.
+plan_repository() {
   [ "$enabled" = 1 ] || return 0
   # The output is separated by spaces, so it cannot represent an ID that contains white space.
   case $id in *[[:space:]]*) echo '- direct' && return 0 ;; esac
-  [ -n "$an_hour" ] || { an_hour=$(said_within 60) ten_minutes=$(said_within 10); }
+  [ -n "$results_of_last_hour" ] ||
+    results_of_last_hour=$(list_results_within 60) results_of_last_minutes=$(list_results_within 10)
   changes='' at=''
   case $proxy in
     _none_) proxy='' ;;
-    ?*) ! is_node_by_hand "$proxy" || { proxy='' && change proxy ''; } ;;
+    ?*) ! is_node_proxy "$proxy" || { proxy='' && add_change proxy ''; } ;;
   esac
-  if ! may_come_from_node || is_known; then print_changes; else learn & fi
+  if ! may_use_node || load_result; then print_changes; else probe_and_print & fi
 }
 
-learn() {
-  ask || at=''
-  remember
+# Probes the node for one repository, saves the result and prints the plan.
+# Sets $at.
+probe_and_print() {
+  probe_repository || at=''
+  save_result
   print_changes
 }
 
-change() { # KEY VALUE
+# Adds a line to the plan.
+# Reads $id. Sets $changes.
+add_change() { # KEY VALUE
   changes="$changes$id $1 $2$newline"
 }
 
-# Prints one repository's part of the plan, in one piece, because others are printed at the same time. Besides `ID KEY VALUE`, a plan has the lines
-#   ID cached LIMIT list|urls URL MIRROR…  the repository's `max_parallel_downloads`, the source of its mirrors, and its URL at the node
+# Prints one repository's part of the plan in one piece, because others are printed at the same time. Besides
+# `ID KEY VALUE`, a plan has these lines:
+#   ID cached LIMIT list|urls URL MIRROR…  the repository's `max_parallel_downloads`, the source of its mirrors,
+#                                          and its URL on the node
 #   ID direct                              the repository bypasses the node
 #   ID limited                             the administrator has chosen the repository's limits, or they are unknown
+# Reads $at, $node, $list, $upstream_urls, $changes, $why and the repository's limits.
 print_changes() {
   if [ -z "$at" ]; then
-    case $list:$own in :file:*' '*) change direct '' ;; :file:*) ;; *) change direct '' ;; esac
+    case $list:$upstream_urls in :file:*' '*) add_change direct '' ;; :file:*) ;; *) add_change direct '' ;; esac
   else
     why="comes from $node" kind=urls
     [ -z "$list" ] || kind=list
-    [ "$is_limited$max_parallel_downloads" = $DEFAULT_DOWNLOADS ] || change limited ''
-    change cached "${max_parallel_downloads:-$DEFAULT_DOWNLOADS} $kind $at $own"
-    change metalink ''
-    change mirrorlist ''
+    [ "$is_limited$max_parallel_downloads" = $DEFAULT_DOWNLOADS ] || add_change limited ''
+    add_change cached "${max_parallel_downloads:-$DEFAULT_DOWNLOADS} $kind $at $upstream_urls"
+    add_change metalink ''
+    add_change mirrorlist ''
     # `fastestmirror` would time all servers and might rank a mirror above the node.
-    [ "$fastestmirror" = 0 ] || change fastestmirror 0
+    [ "$fastestmirror" = 0 ] || add_change fastestmirror 0
   fi
   [ -z "${IMIRROR_CHECK:-}" ] || echo "imirror: $id $why" >&2
   printf %s "$changes"
 }
 
-# Turns the plan on standard input into the output of this program. dnf has one limit for all repositories, and it opens up to three
-# connections for each base URL. With `raise`, this function therefore fails unless every download goes to the node, and every mirror is the
-# fallback of only one repository. A mirror then receives no more than three connections even if the node fails during the run.
+# Turns the plan on standard input into the output of this program. dnf has one limit for all repositories, and it opens
+# up to three connections for each base URL. With `raise`, this function therefore fails unless every download goes to
+# the node, and every mirror is the fallback of only one repository. A mirror then receives no more than three
+# connections even if the node fails during the run.
+# Sets $hosts.
 apply_plan() { # [raise]
   hosts=' ' limits=''
   while read -r id key value; do
@@ -116,6 +131,8 @@ apply_plan() { # [raise]
   printf %s "$limits"
 }
 
+# Prints the `baseurl` line: the node once for every three downloads, and then the mirrors.
+# Reads $id. Sets $hosts, the mirrors that are already the fallback of a repository.
 print_base_urls() { # raise|'' LIMIT list|urls URL MIRROR…
   raise=$1 limit=$2 kind=$3 at=$4
   shift 4
@@ -133,9 +150,10 @@ print_base_urls() { # raise|'' LIMIT list|urls URL MIRROR…
   [ "$count" -gt 0 ] || [ $# = 0 ]
 }
 
-# Sets $original to the URL that identifies the repository in dnf, and $own to its upstream base URLs. Fails, with the
-# reason in $why, if the repository must bypass the cache.
-may_come_from_node() {
+# Fails if the repository must bypass the cache. The first repository that need not causes the choice of the node.
+# Reads the variables of `for_each_section`, and $bases. Sets $node, $list, $original (the URL that identifies the
+# repository in dnf), $upstream_urls, and $why if it fails.
+may_use_node() {
   for base in $bases; do
     case $base in "$id="*) baseurl=${base#*=} metalink='' mirrorlist='' ;; esac
   done
@@ -144,89 +162,100 @@ may_come_from_node() {
   IFS=', '
   # shellcheck disable=SC2086
   set -- $baseurl
-  IFS=" $newline"
-  own=''
+  unset IFS
+  upstream_urls=''
   for url; do
     # Recover the upstream URL from a node URL that was configured manually.
     case $url in
       http://*/HTTPS///?*) url=https://${url#http://*/HTTPS///} ;;
       http://*:3142/?*.?*/*) url=http://${url#http://*:3142/} ;;
     esac
-    own="$own${own:+ }$url"
+    upstream_urls="$upstream_urls${upstream_urls:+ }$url"
   done
-  original=${list:-${own%% *}}
-  why='no node responds'
-  [ -n "$node" ] || return
+  original=${list:-${upstream_urls%% *}}
   why='its server requires a password or a client certificate, which is never sent to a node'
-  [ -z "$is_private" ] || return
-  why='its packages are not signed: only HTTPS protects them'
-  case $gpgcheck$repo_gpgcheck in *1*) ;; *) case " $list $own" in *' https:'*) return 1 ;; esac ;; esac
+  [ -z "$has_credentials" ] || return
+  case $gpgcheck$repo_gpgcheck in *1*) is_signed=yes ;; *) is_signed='' ;; esac
+  # Any URL that only HTTPS protects excludes the repository. Otherwise one usable URL is enough.
+  why='the repository has no URL' usable=''
+  for url in $list $upstream_urls; do
+    if is_cacheable "$url" "$is_signed" ${list:+list}; then usable=${usable:-$url}; fi
+    [ "$why" != "$UNSIGNED" ] || return
+  done
+  [ -n "$usable" ] || return
+  if [ -n "$proxy" ]; then require_node; else require_node "$usable"; fi
 }
 
 # Succeeds if a recent probe result is stored in dnf's cache directory. A success is valid for an hour, and a failure
 # for ten minutes. Most runs download nothing and should not wait for a probe.
-is_known() {
-  case $an_hour in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac
-  { IFS= read -r known && IFS= read -r folder && IFS= read -r said && IFS= read -r mirrors; } <"$cachedir/imirror-$id" || return
-  case $known:$said in
-    "$original:http://$node/"*) [ -e "$cachedir/$folder" ] && at=$said own=$mirrors ;;
-    "$original:") case $ten_minutes in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac ;;
+# Reads $id, $cachedir, $original, $node, $results_of_last_hour, $results_of_last_minutes. Sets $at, $upstream_urls.
+load_result() {
+  case $results_of_last_hour in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac
+  { IFS= read -r known && IFS= read -r directory && IFS= read -r saved_url && IFS= read -r mirrors; } \
+    <"$cachedir/imirror-$id" || return
+  case $known:$saved_url in
+    "$original:http://$node/"*) [ -e "$cachedir/$directory" ] && at=$saved_url upstream_urls=$mirrors ;;
+    "$original:") case $results_of_last_minutes in *"/imirror-$id$newline"*) ;; *) return 1 ;; esac ;;
     *) return 1 ;;
   esac
 }
 
-remember() {
+# Saves the result of a probe in dnf's cache directory.
+# Reads $id, $cachedir, $original, $at, $upstream_urls.
+save_result() {
   [ -n "$cachedir" ] || return 0
-  folder=''
+  directory=''
   if [ -n "$at" ]; then
     # dnf uses a separate cache directory for each repository URL. Link the two, so that files downloaded through the
     # node remain available without it.
-    original_folder=$id-$(digest "$original") folder=$id-$(digest "$at")
-    mkdir -p "$cachedir/$original_folder" || return 0
-    [ -e "$cachedir/$folder" ] || ln -s "$original_folder" "$cachedir/$folder"
+    original_directory=$id-$(print_url_hash "$original") directory=$id-$(print_url_hash "$at")
+    mkdir -p "$cachedir/$original_directory" || return 0
+    [ -e "$cachedir/$directory" ] || ln -s "$original_directory" "$cachedir/$directory"
   fi
-  mkdir -p "$cachedir" && printf '%s\n' "$original" "$folder" "$at" "$own" >"$cachedir/imirror-$id"
+  mkdir -p "$cachedir" && printf '%s\n' "$original" "$directory" "$at" "$upstream_urls" >"$cachedir/imirror-$id"
 } 2>/dev/null
 
 # Prints the hash that dnf uses in the names of its cache directories.
-digest() { # TEXT
+# Uses no variables.
+print_url_hash() { # TEXT
   printf %s "$1" | sha256sum | cut -c 1-16
 }
 
-# Succeeds if the node can serve the repository. Sets $at to the base URL on the node and, for a mirror list, $own to
-# some of the mirrors.
-ask() {
+# Succeeds if the node can serve the repository.
+# Reads $list, $node. Sets $at (the base URL on the node), $why if it fails, and for a mirror list $upstream_urls.
+probe_repository() {
   if [ -z "$list" ]; then
-    why='the repository has no URL'
     # Try each base URL, because the first one may be down.
-    for url in $own; do ! locate at_node "$url" || ! has_root || return 0; done
+    for url in $upstream_urls; do ! map_url at_node "$url" || ! serves_repomd || return 0; done
     return 1
   fi
-  locate list_at_node "$list" || return
-  if as_dnf "$place/$query"; then
-    own=$(mirrors)
+  map_url list_at_node "$list" || return
+  if request_as_dnf "$place/$query"; then
+    upstream_urls=$(print_mirrors)
   else
     # Some mirror lists leave $basearch for the client to expand, and the node does not know its value.
-    at_node "$list" list && as_dnf "$at" || return
-    own=$(mirrors) at=''
+    at_node "$list" list && request_as_dnf "$at" || return
+    upstream_urls=$(print_mirrors) at=''
   fi
   # shellcheck disable=SC2086
-  set -- $own
+  set -- $upstream_urls
   # If the list has only one mirror, use that mirror's URL. Its packages may be in directories above the repository,
   # which a list URL cannot address.
-  { [ -n "$at" ] && [ $# -gt 1 ]; } || locate at_node "${1:-$list}" || return
-  has_root
+  { [ -n "$at" ] && [ $# -gt 1 ]; } || map_url at_node "${1:-$list}" || return
+  serves_repomd
 }
 
 # Succeeds if the node serves a repomd.xml at $place.
-has_root() {
-  as_dnf "$place/repodata/repomd.xml$query" || return
+# Reads $place, $query. Sets $answer, and $why if it fails.
+serves_repomd() {
+  request_as_dnf "$place/repodata/repomd.xml$query" || return
   case $answer in *'<repomd'*) ;; *) why='the node did not return a valid repomd.xml' && return 1 ;; esac
 }
 
 # Maps URL to the node with FUNCTION. Sets $at, and splits it into $place and $query, between which a file path is
 # inserted.
-locate() { # FUNCTION URL
+# Reads $node. Sets $why if it fails.
+map_url() { # FUNCTION URL
   "$1" "$2" || {
     why="unsupported URL scheme or format: ${2:-no URL}"
     case $2 in *[[:space:]]*) ;; http://?* | https://?*) why=$PRIVATE ;; esac
@@ -238,37 +267,50 @@ locate() { # FUNCTION URL
 
 # Prints up to 20 mirrors from the response, accepting only plain URLs because they go into dnf's settings.
 # `print_base_urls` chooses three of them.
-mirrors() {
+# Reads $answer, $basearch.
+print_mirrors() {
   printf '%s\n' "$answer" | tr -d '\r' | sed "s/\$basearch/$basearch/" |
-    sed -n '/^https\{0,1\}:\/\/[A-Za-z0-9.-]\{1,\}\(:[0-9]\{1,5\}\)\{0,1\}\/[A-Za-z0-9._~%:+/-]*$/p' | sed 20q | tr '\n' ' '
+    sed -n '/^https\{0,1\}:\/\/[A-Za-z0-9.-]\{1,\}\(:[0-9]\{1,5\}\)\{0,1\}\/[A-Za-z0-9._~%:+/-]*$/p' |
+    sed 20q | tr '\n' ' '
 }
 
 # Sends a request through the repository's proxy, because dnf uses that proxy for the node too.
-as_dnf() { # URL
+# Reads $proxy. Sets the variables of `request`.
+request_as_dnf() { # URL
   request 10 "$1" "$proxy"
 }
 
 # Prints the files with probe results that are newer than MINUTES.
-said_within() { # MINUTES
+# Reads $cachedir, $IMIRROR_CHECK.
+list_results_within() { # MINUTES
   [ -n "${IMIRROR_CHECK:-}" ] || find "$cachedir" -maxdepth 1 -name 'imirror-*' -mmin "-$1" 2>/dev/null
   echo .
 }
 
 # Succeeds for commands that download nothing or that print URLs. They should not wait for a node, and should show
 # upstream URLs.
-fetches_nothing() { # PROCESS
+# Reads $IMIRROR_CHECK.
+downloads_nothing() { # PROCESS
   [ -z "${IMIRROR_CHECK:-}" ] || return
-  words=$(tr '\0' '\n' <"/proc/$1/cmdline" | sed 1d)
-  # Only the first plain word is the subcommand. A later word such as `check` can be a package name.
-  case $(printf '%s\n' "$words" | grep -x '[a-z][a-z-]*' | sed q) in
+  subcommand=''
+  for word in $(tr '\0 ' '\n_' <"/proc/$1/cmdline" | sed 1d); do
+    case $word in
+      installed | --installed | --url | --urls | --location | --dump-*) return 0 ;;
+      *'%{location}'* | *'%{remote_location}'*) return 0 ;;
+      # Only the first plain word is the subcommand. A later word such as `check` can be a package name.
+      -* | *[!a-z-]*) ;;
+      *) subcommand=${subcommand:-$word} ;;
+    esac
+  done
+  case $subcommand in
     remove | erase | autoremove | clean | check | mark | repo | repolist | repoinfo | config-manager) ;;
-    *) printf '%s\n' "$words" | grep -qxE -e 'installed|--installed|--urls?|--location|--dump-.*|.*%\{(remote_)?location\}.*' ;;
+    *) return 1 ;;
   esac
 } 2>/dev/null
 
-! fetches_nothing "$1" || exit 0
-an_hour='' bases=$(cat "$HERE/bases" 2>/dev/null)
-find_node
-plan=$(sections repository; wait)
+! downloads_nothing "$1" || exit 0
+results_of_last_hour='' bases=''
+[ ! -f "$HERE/bases" ] || bases=$(cat "$HERE/bases")
+plan=$(for_each_section plan_repository; wait)
 changes=$(printf '%s\n' "$plan" | apply_plan raise) || changes=$(printf '%s\n' "$plan" | apply_plan '')
 [ -z "$changes" ] || printf '%s\n' "$changes"

@@ -1,6 +1,11 @@
-# The microdnf wrapper. It runs microdnf with temporary copies of the .repo files that point to a node.
+
+# --- The microdnf wrapper. It runs microdnf with temporary copies of the .repo files that point to a node.
+
 case " $*" in
   *' --setopt=reposdir='* | *' --installroot'* | *' --config'* | *' --releasever'* | *gpgcheck=*) ;;
-  *) copies=$("$HERE/dnf-copies" $$ 2>/dev/null) && exec /usr/bin/microdnf --setopt=reposdir="$copies" "$@" ;;
+  *)
+    copies=$("$HERE/dnf-copies" $$ </dev/null 2>/dev/null) &&
+      exec_as_caller /usr/bin/microdnf --setopt=reposdir="$copies" "$@"
+    ;;
 esac
-exec /usr/bin/microdnf "$@"
+exec_as_caller /usr/bin/microdnf "$@"

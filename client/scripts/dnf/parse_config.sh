@@ -2,50 +2,62 @@
 # --- Parses dnf's configuration as libdnf does, for programs that cannot report their effective settings
 
 # Prints the section headers and `KEY=VALUE` lines, with continuation lines joined.
-keys() { # FILE…
+# Uses no variables.
+print_keys() { # FILE…
   for file; do [ ! -f "$file" ] || { cat "$file" && echo; }; done |
     sed -e 's/\r$//' -e '/^[[:space:]]*$/d' | sed -e :a -e '$!N;s/\n[[:space:]]\{1,\}/,/;ta' -e 'P;D' |
     sed -e '/^[#;]/d' -e 's/^\(\[[^]]*\]\).*/\1/' -e 's/[[:space:]]*=[[:space:]]*,\{0,1\}/=/' -e 's/[[:space:]]*$//'
 }
 
-main_keys() {
-  keys /usr/share/dnf5/libdnf.conf.d/*.conf /etc/dnf/libdnf5.conf.d/*.conf /etc/dnf/dnf.conf | sed -n '/^\[/h;G;s/\n\[main\]$//p'
+# Prints the keys of the [main] section.
+# Uses no variables.
+print_main_keys() {
+  print_keys /usr/share/dnf5/libdnf.conf.d/*.conf /etc/dnf/libdnf5.conf.d/*.conf /etc/dnf/dnf.conf |
+    sed -n '/^\[/h;G;s/\n\[main\]$//p'
 }
 
-folders() {
-  own=$(main_keys | sed -n 's/^reposdir=//p' | sed '$!d' | tr , ' ')
-  printf '%s\n' "${own:-/etc/yum.repos.d /etc/yum/repos.d /etc/distro.repos.d}"
+# Prints the directories that hold .repo files.
+# Uses no variables.
+print_repo_directories() {
+  configured=$(print_main_keys | sed -n 's/^reposdir=//p' | sed '$!d' | tr , ' ')
+  printf '%s\n' "${configured:-/etc/yum.repos.d /etc/yum/repos.d /etc/distro.repos.d}"
 }
 
-originals() {
-  for folder in $(folders); do
-    for file in "${folder%/}"/*.repo; do [ ! -f "$file" ] || printf '%s\n' "$file"; done
+# Prints the paths of all .repo files.
+# Uses no variables.
+print_originals() {
+  for directory in $(print_repo_directories); do
+    for file in "${directory%/}"/*.repo; do [ ! -f "$file" ] || printf '%s\n' "$file"; done
   done
 }
 
 # Prints sed commands that expand dnf's variables.
-variables() {
+# Uses no variables.
+print_variable_edits() {
   case $(uname -m) in i?86) arch=i386 ;; armv7*) arch=armhfp ;; *) arch=$(uname -m) ;; esac
-  release=$(rpm -q --provides --whatprovides 'system-release(releasever)' 2>/dev/null | sed -n 's/^system-release(releasever) = //p')
+  release=$(rpm -q --provides --whatprovides 'system-release(releasever)' 2>/dev/null |
+    sed -n 's/^system-release(releasever) = //p')
   [ -n "$release" ] || release=$(sed -n 's/^VERSION_ID="\{0,1\}\([^"]*\).*/\1/p' /etc/os-release)
   {
     for file in /etc/dnf/vars/* /etc/yum/vars/*; do [ ! -f "$file" ] || echo "${file##*/} $(sed q "$file")"; done
     printf 'basearch %s\nreleasever %s\n' "$arch" "$release"
-  } | sed -e 's/[\\&|]/\\&/g' -e 's/^\([A-Za-z0-9_]*\) \(.*\)/s|${\1}|\2|g;s|$\1$|\2|;s|$\1\\([^A-Za-z0-9_]\\)|\2\\1|g/'
+  } | sed -e 's/[\\&|]/\\&/g' \
+    -e 's/^\([A-Za-z0-9_]*\) \(.*\)/s|${\1}|\2|g;s|$\1$|\2|;s|$\1\\([^A-Za-z0-9_]\\)|\2\\1|g/'
 }
 
 # Prints each repository with the keys from [main], then its own keys, then those of matching overrides, which libdnf
 # supports since version 0.75. The last value of a key wins.
-read_repositories() {
-  defaults=$(main_keys | grep -E '^(gpgcheck|repo_gpgcheck|proxy|username|sslclientcert)=')
-  overrides=$(keys /usr/share/dnf5/repos.override.d/*.repo /etc/dnf/repos.override.d/*.repo)
+# Reads $RUN. Sets $overrides.
+print_repositories() {
+  defaults=$(print_main_keys | grep -E '^(gpgcheck|repo_gpgcheck|proxy|username|sslclientcert)=')
+  overrides=$(print_keys /usr/share/dnf5/repos.override.d/*.repo /etc/dnf/repos.override.d/*.repo)
   printf '%s\n' "basearch=\$basearch" user_agent=libdnf cachedir=$RUN/known
-  originals | while IFS= read -r file; do keys "$file"; done | {
+  print_originals | while IFS= read -r file; do print_keys "$file"; done | {
     id=''
     while IFS= read -r line; do
       case $line in
         \[*\])
-          overrides_of "$id"
+          print_overrides "$id"
           id=${line#?}
           id=${id%?}
           printf '%s\n' "$line" "$defaults"
@@ -53,14 +65,16 @@ read_repositories() {
         *) printf '%s\n' "$line" ;;
       esac
     done
-    overrides_of "$id"
+    print_overrides "$id"
   }
 }
 
-overrides_of() { # ID
+# Prints the keys of the overrides that match a repository.
+# Reads $overrides.
+print_overrides() { # ID
   [ -n "$1" ] && [ -n "$overrides" ] || return 0
   printf '%s\n' "$overrides" | while IFS= read -r override; do
-    # shellcheck disable=SC2254 # the names of their sections are patterns
+    # shellcheck disable=SC2254 # Section names in overrides are patterns.
     case $override in
       \[*\]) pattern=${override#?} pattern=${pattern%?} ;;
       *) case $1 in $pattern) printf '%s\n' "$override" ;; esac ;;

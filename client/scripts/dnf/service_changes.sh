@@ -2,45 +2,54 @@
 # --- PackageKit rewrites a copied .repo file when a user enables or disables a repository. Only the changed keys are
 # written back to the original.
 
+# Applies all changes in the copies to the original files.
+# Reads $work.
 write_changes_back() {
-  find "$here/repos.d" -name '*.repo' 2>/dev/null | sed "s,^$here/repos.d,," | while IFS= read -r original; do
-    if [ ! -e "$here/written$original" ]; then
+  find "$work/repos.d" -name '*.repo' 2>/dev/null | sed "s,^$work/repos.d,," | while IFS= read -r original; do
+    if [ ! -e "$work/written$original" ]; then
       # This file is new: a package script added it through dnf.
-      [ -e "$original" ] || cp "$here/repos.d$original" "$original" || exit
-      rm -f "$here/repos.d$original"
-    elif [ -f "$original" ] && ! is_same "$here/repos.d$original" "$here/written$original"; then
-      cp "$here/repos.d$original" "$here/changed" && changed_keys "$original" >"$here/keys" || exit
+      [ -e "$original" ] || cp "$work/repos.d$original" "$original" || exit
+      rm -f "$work/repos.d$original"
+    elif [ -f "$original" ] && ! is_same "$work/repos.d$original" "$work/written$original"; then
+      cp "$work/repos.d$original" "$work/changed" && print_changed_keys "$original" >"$work/keys" || exit
       while read -r id key; do
-        with_key "$id" "$key" "$original" >"$here/new" && write_back "$original" <"$here/new" || exit
-      done <"$here/keys"
-      mv -f "$here/changed" "$here/written$original" || exit
+        print_with_key "$id" "$key" "$original" >"$work/new" && write_back "$original" <"$work/new" || exit
+      done <"$work/keys"
+      mv -f "$work/changed" "$work/written$original" || exit
     fi
   done
 }
 
 # Prints the changed keys whose values are in neither the generated copy nor the original. Node URLs are ignored,
 # because they come from an older copy that PackageKit still had in memory.
-changed_keys() { # FILE
-  { keys_by_id "$here/written$1" && keys_by_id "$1"; } | squeeze >"$here/before" &&
-    { nodes | sed 's,.*,] baseurl=http://&/,' && printf '%s\n' "=file://$here/"; } >"$here/ours" || return
-  lines=$(keys_by_id "$here/changed" | squeeze | grep -nvxF -f "$here/before" | sed 's/:.*/p/')
-  keys_by_id "$here/changed" | sed -n -e "$lines" | grep -vF -f "$here/ours" || :
+# Reads $work.
+print_changed_keys() { # FILE
+  { print_keys_by_id "$work/written$1" && print_keys_by_id "$1"; } | remove_separators >"$work/before" &&
+    {
+      cat "$HERE/nodes" "$work/nodes" 2>/dev/null | sed 's,.*,] baseurl=http://&/,'
+      printf '%s\n' "=file://$work/"
+    } >"$work/ours" || return
+  lines=$(print_keys_by_id "$work/changed" | remove_separators | grep -nvxF -f "$work/before" | sed 's/:.*/p/')
+  print_keys_by_id "$work/changed" | sed -n -e "$lines" | grep -vF -f "$work/ours" || :
 }
 
 # Prints each key as `[ID] KEY=VALUE`.
-keys_by_id() { # FILE
-  keys "$1" | sed -n '/^\[/{h;d;};G;s/\(.*\)\n\(.*\)/\2 \1/p'
+# Uses no variables.
+print_keys_by_id() { # FILE
+  print_keys "$1" | sed -n '/^\[/{h;d;};G;s/\(.*\)\n\(.*\)/\2 \1/p'
 }
 
 # Removes separators before a comparison, because libdnf reformats multi-line values.
-squeeze() {
+# Uses no variables.
+remove_separators() {
   tr -d ' \t,;'
 }
 
 # Prints FILE with the key replaced, or inserted at the start of its section if it is new.
-with_key() { # [ID] KEY=VALUE FILE
+# Uses no variables.
+print_with_key() { # [ID] KEY=VALUE FILE
   is_new=yes is_inside='' is_replaced=''
-  ! keys_by_id "$3" | grep -qF -e "$1 ${2%%=*}=" || is_new=''
+  ! print_keys_by_id "$3" | grep -qF -e "$1 ${2%%=*}=" || is_new=''
   while IFS= read -r line || [ -n "$line" ]; do
     case $is_replaced:$line in yes:[[:space:]]*[![:space:]]*) continue ;; esac
     is_replaced=''

@@ -4,10 +4,13 @@
 
 FAMILIES="$FAMILIES dnf"
 
+# Sets $place to the path that exists if dnf is installed.
 dnf_place() {
   place=/etc/dnf
 }
 
+# Stages the hooks for all variants of dnf that are installed.
+# Reads $root. Sets $microdnf and $packagekit if those programs need copies of the .repo files.
 dnf_files() {
   write "$HERE/dnf-repositories" 755 shell_program dnf-repositories
   each "$root/usr/lib" 'python3*/*-packages/dnf/__init__.py' dnf4_plugin
@@ -19,25 +22,31 @@ dnf_files() {
   [ -z "$microdnf$packagekit" ] || write "$HERE/dnf-copies" 755 shell_program dnf-copies
   [ -z "$microdnf" ] || in_path microdnf
   [ -z "$packagekit" ] || dnf_for_packagekit
-  [ ! -e "$root/usr/bin/rpm-ostree" ] || leave 'rpm-ostree reads its repositories from the deployment that it is upgrading.'
+  [ ! -e "$root/usr/bin/rpm-ostree" ] ||
+    leave 'rpm-ostree reads its repositories from the deployment that it is upgrading.'
 }
 
 # Gives PackageKit a dnf.conf that points to the copied .repo files. While PackageKit runs, changes are synchronised in
 # both directions.
+# Reads $HERE, $RUN.
 dnf_for_packagekit() {
   state=$RUN/dnf
-  show_copy packagekit dnf /etc/dnf/dnf.conf "$HERE/dnf-copies --service " "ExecStopPost=-/bin/sh $HERE/dnf-copies --write-back $state/dnf.conf" \
+  show_copy packagekit dnf /etc/dnf/dnf.conf "$HERE/dnf-copies --service " \
+    "ExecStopPost=-/bin/sh $HERE/dnf-copies --write-back $state/dnf.conf" \
     /etc/yum.repos.d "$state/repos.d/etc/yum.repos.d" /etc/dnf/vars /etc/dnf/repos.override.d
 }
 
 # Installs the plugin for the Python installation that contains this file.
+# Reads $root.
 dnf4_plugin() { # DNF_INIT_PY
   plugins=${1%/dnf/*}/dnf-plugins
   write "${plugins#"$root"}/imirror.py" 644 program dnf4.py
 }
 
+# Stages the hook for dnf5.
+# Reads $HERE, $OURS, $SELF.
 dnf5_actions() {
-  write "$HERE/dnf5" 755 program dnf5
+  write "$HERE/dnf5" 755 shell_program dnf5
   write /etc/dnf/libdnf5-plugins/actions.d/imirror.actions 644 say "# $OURS; $SELF --undo deletes it.
 repos_configured:::mode=json:$HERE/dnf5"
   has_library libdnf5/plugins/actions.so || dnf5_without_actions
@@ -47,23 +56,29 @@ repos_configured:::mode=json:$HERE/dnf5"
 # timer services read them from a file in repos.override.d. All other programs see that file as empty, because a static
 # file cannot react to `--no-gpgchecks`, a node that goes down, or a software centre that upgrades to another
 # $releasever.
+# Reads $root, $work, $dry_run, $may_install. Sets $without_actions to the files that only this fallback needs.
 dnf5_without_actions() {
   [ -z "$dry_run" ] || [ -z "$may_install" ] || [ -n "$root" ] || record_addition 'package libdnf5-plugin-actions'
   written_before=$(grep -c . "$work/files")
   for name in dnf5 dnf yum; do
     case $name:$(readlink "$root/usr/bin/$name") in
-      dnf5:* | *:dnf5) sudo_forbids "/usr/local/bin/$name" || write "/usr/local/bin/$name" 755 program dnf5-in-front ;;
+      dnf5:* | *:dnf5)
+        sudo_forbids "/usr/local/bin/$name" || write "/usr/local/bin/$name" 755 shell_program dnf5-in-front
+        ;;
     esac
   done
-  write "$HERE/dnf5-in-front" 755 program dnf5-in-front
+  write "$HERE/dnf5-in-front" 755 shell_program dnf5-in-front
   overrides=/etc/dnf/repos.override.d/zz-imirror.repo
-  write $overrides 644 say "# $OURS; $SELF --undo deletes it. Services see another file in its place."
+  write $overrides 644 \
+    say "# $OURS; $SELF --undo deletes it. For services, systemd mounts a generated file here."
   services='dnf5-automatic dnf5-makecache'
   [ "$(readlink "$root/usr/bin/dnf")" != dnf5 ] || services="$services dnf-automatic dnf-makecache"
   for name in $services; do show_copy "$name" dnf5 $overrides "$HERE/dnf5-in-front --imirror="; done
   without_actions=$(sed -e "1,${written_before}d" -e 's/^dnf //' "$work/files")
 }
 
+# Tests each installed hook and reports its repositories.
+# Reads $work, $microdnf, $packagekit. Sets $dnf5, and $why if it fails.
 dnf_check() {
   dnf5=/usr/bin/dnf5
   [ ! -e $dnf5 ] || has_library libdnf5/plugins/actions.so || dnf5_install_actions
@@ -77,26 +92,32 @@ dnf_check() {
 }
 
 # Installs the `actions` plugin through the wrapper, so that this download already uses the node.
+# Reads $work, $may_install, $without_actions. Sets $dnf5 to the wrapper if the plugin cannot be installed.
 dnf5_install_actions() {
   say 'this run may not install packages' >"$work/dnf"
-  if [ -n "$may_install" ] && "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
+  if [ -n "$may_install" ] &&
+    "$HERE/dnf5-in-front" -y install libdnf5-plugin-actions >"$work/dnf" 2>&1 </dev/null; then
     tell 'dnf: installed libdnf5-plugin-actions, which dnf5 needs to run the imirror hook'
     record_addition 'package libdnf5-plugin-actions'
     # shellcheck disable=SC2086
     withdraw dnf $without_actions
   else
     dnf5=$HERE/dnf5-in-front
-    [ "$(command -v dnf5)" = /usr/local/bin/dnf5 ] || leave 'dnf5 in this shell, because /usr/bin comes before /usr/local/bin in your PATH.'
-    leave "PackageKit, dnf5daemon and other programs that use libdnf5: they need libdnf5-plugin-actions, which cannot be installed: $(grep -m 1 -e '^No match' -e '^>>>' "$work/dnf" || sed -n '$p' "$work/dnf")"
+    [ "$(command -v dnf5)" = /usr/local/bin/dnf5 ] ||
+      leave 'dnf5 in this shell, because /usr/bin comes before /usr/local/bin in your PATH.'
+    dnf_error=$(grep -m 1 -e '^No match' -e '^>>>' "$work/dnf" || sed -n '$p' "$work/dnf")
+    dnf_error="they need libdnf5-plugin-actions, which cannot be installed: $dnf_error"
+    leave "PackageKit, dnf5daemon and other programs that use libdnf5: $dnf_error"
   fi
 }
 
 # Runs dnf once as a test. The hook reports whether each repository was served by a node.
+# Reads $work. Sets $why if it fails.
 dnf_try() { # PROGRAM
-  complaint=''
-  IMIRROR_CHECK=yes timeout 60 "$1" -q repolist >"$work/dnf" 2>&1 </dev/null || complaint=$(sed -n '$p' "$work/dnf")
+  dnf_error=''
+  IMIRROR_CHECK=yes timeout 60 "$1" -q repolist >"$work/dnf" 2>&1 </dev/null || dnf_error=$(sed -n '$p' "$work/dnf")
   grep -q '^imirror: done' "$work/dnf" || {
-    why="$1 did not run the imirror plugin${complaint:+: $complaint}"
+    why="$1 did not run the imirror plugin${dnf_error:+: $dnf_error}"
     return 1
   }
   sed -n 's/^imirror: \([^ ]* .*\)/\1/p' "$work/dnf" >>"$work/repositories"

@@ -3,10 +3,13 @@
 
 FAMILIES="$FAMILIES pacman"
 
+# Sets $place to the path that exists if pacman is installed.
 pacman_place() {
   place=/etc/pacman.conf
 }
 
+# Stages the wrapper and the settings for services.
+# Reads $root. Sets $place, $pacman.
 pacman_files() {
   in_path pacman || return
   note 'pacman --sysroot also bypasses the cache.'
@@ -14,13 +17,17 @@ pacman_files() {
   [ ! -d "$root/etc/PackageKit/alpm.d" ] || show_copy packagekit pacman /etc/pacman.conf "$pacman --imirror="
   # Bind the mirror list rather than pacman.conf: pamac saves pacman.conf by deleting it, which fails on a bind mount.
   list=/etc/pacman.d/mirrorlist
-  if [ -f "$root$list" ] && show_copy pamac-daemon pamac $list "$pacman --imirror-list=" '' $list /etc/pacman.conf "$RUN/pamac/mirrorlist"; then
+  if [ -f "$root$list" ] &&
+    show_copy pamac-daemon pamac $list "$pacman --imirror-list=" '' $list /etc/pacman.conf "$RUN/pamac/mirrorlist"
+  then
     note "pamac uses the cache for the repositories in $list, except when it is run as root."
   elif [ -e "$root/usr/bin/pamac" ]; then
     leave "pamac: pamac-daemon.service or $list is missing"
   fi
 }
 
+# Tests the wrapper.
+# Sets $why if it fails.
 pacman_check() {
   check_in_path pacman 'pacman/7 libalpm/15'
 }

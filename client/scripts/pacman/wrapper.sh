@@ -4,48 +4,56 @@
 # fails, and skips a server that keeps failing. `CacheServer` is unsuitable: pacman never skips it, and would wait for
 # it on every package.
 
-# Parses pacman's arguments. Stores the operation in $flags and records which configuration pacman will read.
-options() { # ARGUMENTS
-  flags='' config='' root='' arch='' sysroot='' noconfirm='' single_run=''
+# Parses pacman's arguments. $flags holds the operation as short options; `p` stands for anything that the wrapper must
+# leave alone.
+# Sets $flags, $config, $root, $arch, $noconfirm, $is_debugging, $has_targets.
+parse_arguments() { # ARGUMENT…
+  flags='' config='' root='' arch='' noconfirm='' is_debugging='' has_targets=''
   while [ $# -gt 0 ]; do
     case $1 in
-      --) break ;;
+      --) has_targets=yes && break ;;
       --sync) flags=S$flags ;;
       --files) flags=F$flags ;;
       --refresh) flags=${flags}y ;;
+      --sysupgrade) flags=${flags}u ;;
       --search | --info | --list | --groups | --clean) flags=${flags}s ;;
       --print* | --help | --version | --query | --remove | --upgrade | --database | --deptest) flags=${flags}p ;;
-      --config=*) config=${1#*=} ;;
-      --config)
-        config=$2
-        # If the value is missing, bypass the node and let pacman report the error.
-        [ $# -gt 1 ] || flags=p$flags
-        ;;
+      # With --sysroot, pacman reads configuration files that the wrapper cannot locate.
+      --sysr*) flags=${flags}p ;;
+      --config=*) use_config "${1#*=}" ;;
+      --config) use_config "${2:-}" ;;
       --root=*) root=${1#*=} ;;
       --root) root=$2 ;;
       --arch=*) arch=${1#*=} ;;
       --arch) arch=$2 ;;
-      --sysroot*) sysroot=yes ;;
       --noconfirm) noconfirm=yes ;;
       --confirm) noconfirm='' ;;
-      --debug*) single_run=yes ;;
+      --debug*) is_debugging=yes ;;
       --*) ;;
       -*r*)
         root=${1#*r}
         root=${root:-$2}
         flags=$flags${1%%r*}
         ;;
-      -*) flags=$flags${1%%b*} ;;
+      -?*) flags=$flags${1%%b*} ;;
+      *) has_targets=yes ;;
     esac
     shift
   done
 }
 
-# Succeeds if the operation downloads databases or repository packages. Fails with --sysroot, because pacman then reads
-# configuration files that the wrapper cannot locate.
-fetches() {
-  case $sysroot$flags in
-    yes* | *[pQRUDTVh]*) return 1 ;;
+# Records the configuration file. If it is missing or a pipe, only pacman reads it.
+# Sets $config, $flags.
+use_config() { # FILE
+  config=$1
+  is_rereadable "$1" || flags=${flags}p
+}
+
+# Succeeds if the operation downloads databases or repository packages.
+# Reads $flags.
+may_download() {
+  case $flags in
+    *[pQRUDTVh]*) return 1 ;;
     *[SF]*y* | *y*[SF]*) ;;
     *F* | *[silgc]*) return 1 ;;
     *S*) ;;
@@ -53,191 +61,208 @@ fetches() {
   esac
 }
 
-read_settings() {
+# Prints the effective configuration.
+# Reads $program, $config, $root, $arch.
+print_settings() {
   if [ -n "$arch" ]; then
     printf '[options]\nArchitecture = %s\nInclude = %s\n' "$arch" "${config:-/etc/pacman.conf}" |
       "${program%/*}/pacman-conf" --config /dev/stdin ${root:+--rootdir "$root"}
   else
-    "${program%/*}/pacman-conf" ${config:+--config "$config"} ${root:+--rootdir "$root"}
+    "${program%/*}/pacman-conf" ${config:+--config "$config"} ${root:+--rootdir "$root"} </dev/null
+  fi
+} 2>/dev/null
+
+# Generates a configuration with the node in it, and fails if no repository uses the node. A `#+` comment marks a cached
+# repository, and a `#-` comment gives the reason why one is not cached.
+# Reads the variables of `print_settings`. Sets $settings, $node.
+generate_settings() {
+  settings='' root_directory='' section=options level='' default_level='' is_first_server='' omitted='' key=''
+  original_settings=$(print_settings) || return
+  for_each_line "$original_settings" add_setting
+  case $settings in *"$newline#+ "*) ;; *) return 1 ;; esac
+}
+
+# Appends one line from `pacman-conf` to the generated configuration.
+# Reads $line. Sets $settings, and the parser's state: $section, $key, $level, $default_level, $is_first_server,
+# $omitted, $root_directory.
+add_setting() {
+  # A default directory must be kept if it is one of several values for the same key.
+  [ -z "$omitted" ] || [ "$key" != "${line%%=*}" ] || settings=$settings$omitted$newline
+  omitted=''
+  case $line in
+    # Omit pacman's default paths. If they are set explicitly, pacman requires them to exist.
+    'RootDir = /' | 'GPGDir = /etc/pacman.d/gnupg/') return 0 ;;
+    "DBPath = $root_directory/var/lib/pacman/" | "LogFile = $root_directory/var/log/pacman.log") return 0 ;;
+    'RootDir = '*) root_directory=${line#*= } root_directory=${root_directory%/} ;;
+    'CacheDir = /var/cache/pacman/pkg/' | 'HookDir = /etc/pacman.d/hooks/')
+      if [ "$key" != "${line%%=*}" ]; then
+        omitted=$line key=${line%%=*}
+        return 0
+      fi
+      ;;
+    \[*\])
+      [ "$section" != options ] || default_level=$level
+      section=${line#?} section=${section%?} level='' is_first_server=yes
+      ;;
+    'SigLevel = '*) level="$level ${line#*= }" ;;
+    'Server = '*) [ -z "$is_first_server" ] || add_node_server "${line#*= }" ;;
+  esac
+  key=${line%%=*} settings=$settings$line$newline
+}
+
+# Adds the node before a repository's first server, or the reason why the repository bypasses the cache.
+# Reads $section, $level, $default_level. Sets $settings, $is_first_server, $node.
+add_node_server() { # URL
+  is_first_server='' is_signed=''
+  ! requires_signatures "${level:-$default_level}" || is_signed=yes
+  if map_to_node "$1" "$is_signed"; then
+    settings="$settings#+ $section $at/$section.db${newline}Server = $at$newline"
+  else
+    settings="$settings#- $section: $why$newline"
   fi
 }
 
-# Adds the node to the output of `pacman-conf`. A `#+` comment marks a cached repository, and a `#-` comment gives the
-# reason why one is not cached.
-put_node_in_front() {
-  root='' section=options level='' all='' first='' default='' key=''
-  while IFS= read -r line; do
-    # A default directory must be kept if it is one of several values for the same key.
-    [ "$key" != "${line%%=*}" ] || [ -z "$default" ] || printf '%s\n' "$default"
-    default=''
-    case $line in
-      # Omit pacman's default paths. If they are set explicitly, pacman requires them to exist.
-      'RootDir = /') continue ;;
-      'RootDir = '*) root=${line#*= } root=${root%/} ;;
-      "DBPath = $root/var/lib/pacman/" | "LogFile = $root/var/log/pacman.log" | 'GPGDir = /etc/pacman.d/gnupg/') continue ;;
-      'CacheDir = /var/cache/pacman/pkg/' | 'HookDir = /etc/pacman.d/hooks/')
-        if [ "$key" != "${line%%=*}" ]; then
-          default=$line key=${line%%=*}
-          continue
-        fi
-        ;;
-      \[*\])
-        [ "$section" != options ] || all=$level
-        section=${line#?} section=${section%?} level='' first=yes
-        ;;
-      'SigLevel = '*) level="$level ${line#*= }" ;;
-      'Server = '*)
-        if [ -n "$first" ]; then
-          first=''
-          if is_for_node "${line#*= }" "$(signed "${level:-$all}")"; then
-            printf '#+ %s %s\nServer = %s\n' "$section" "$at/$section.db" "$at"
-          else
-            printf '#- %s: %s\n' "$section" "$why"
-          fi
-        fi
-        ;;
-    esac
-    key=${line%%=*}
-    printf '%s\n' "$line"
-  done
-}
-
-# Prints `yes` if signatures protect the packages.
-signed() { # SIGLEVEL
-  case $1 in *PackageRequired*PackageTrustedOnly* | *DatabaseRequired*DatabaseTrustedOnly*) echo yes ;; esac
-}
-
-with_node() {
-  LC_ALL=C
-  export LC_ALL
-  read_settings | put_node_in_front
+# Succeeds if signatures protect the packages.
+# Uses no variables.
+requires_signatures() { # SIGLEVEL
+  case $1 in *PackageRequired*PackageTrustedOnly* | *DatabaseRequired*DatabaseTrustedOnly*) ;; *) return 1 ;; esac
 }
 
 # Runs pacman with the generated configuration. `--config` is dropped, because that file has already been read.
-run() { # ARGUMENTS
-  count=$#
-  while [ "$count" -gt 0 ]; do
-    word=$1
+# Reads $settings and the variables of `parse_arguments`.
+exec_with_settings() { # ARGUMENT…
+  previous=''
+  for word; do
     shift
-    count=$((count - 1))
-    case $word in
-      --config)
-        shift
-        count=$((count - 1))
-        ;;
-      --config=*) ;;
+    case $previous:$word in
+      --:*) set -- "$@" "$word" && continue ;;
+      --config:*) word='' ;;
+      *:--config | *:--config=*) ;;
       *) set -- "$@" "$word" ;;
     esac
+    previous=$word
   done
-  bypass_proxy
-  if can_run_twice "$@" && write_parallel_settings; then run_in_parallel "$@"; fi
-  exec "$program" --config /dev/fd/3 "$@" 3<<END
+  if can_run_in_parallel "$@" && write_parallel_settings; then run_in_parallel "$@"; fi
+  exec_with_node --config /dev/fd/9 "$@" 9<<END
 $settings
 END
 }
 
-# --- More parallel downloads hide the round trips between the node and a distant mirror. pacman has one limit for all servers, so a run with
-# a higher limit uses only the node. If a download fails, nothing has been installed yet, and pacman runs again with its mirrors and its own limit.
+# --- More parallel downloads hide the round trips between the node and a distant mirror. pacman has one limit for all
+# servers, so a run with a higher limit uses only the node. If a download fails, nothing has been installed yet, and
+# pacman runs again with its mirrors and its own limit.
 
 PARALLEL_DOWNLOADS=16
 
-# A second run cannot read targets or replies from a pipe again. `--debug` prints the node's address even if no download has failed.
-can_run_twice() { # ARGUMENTS
+# Succeeds if pacman may download packages and could be run a second time. A second run cannot read targets or replies
+# from a pipe again. `--debug` prints the node's address even if no download has failed.
+# Reads $flags, $has_targets, $is_debugging, $noconfirm.
+can_run_in_parallel() { # ARGUMENT…
+  case $has_targets$flags in *F* | *[ilgc]*) return 1 ;; yes* | *u*) ;; *) return 1 ;; esac
   case " $* " in *' - '*) return 1 ;; esac
-  [ -z "$single_run" ] && { [ -n "$noconfirm" ] || [ -t 0 ]; }
+  [ -z "$is_debugging" ] && { [ -n "$noconfirm" ] || [ -t 0 ]; }
 }
 
-# Writes $work/pacman.conf. Fails if parallel downloads are off or already high enough, or if any download would bypass the node.
+# Writes $work/pacman.conf. Fails if parallel downloads are off or already high enough, or if any download would bypass
+# the node.
+# Reads $settings, $node. Sets $work.
 write_parallel_settings() {
-  parallel='' is_cached='' limit=1
-  while IFS= read -r line; do
-    case $line in
-      \[*\]) is_cached='' ;;
-      '#+ '*) is_cached=yes ;;
-      'ParallelDownloads = '*) limit=${line#*= } line="ParallelDownloads = $PARALLEL_DOWNLOADS" ;;
-      "Server = http://$node/"* | 'Server = file:'*) ;;
-      'Server = '*) if [ -n "$is_cached" ]; then continue; else return 1; fi ;;
-      'CacheServer = '* | 'XferCommand = '*) return 1 ;;
-    esac
-    parallel="$parallel$line
-"
-  done <<END
-$settings
-END
-  [ "$limit" -gt 1 ] && [ "$limit" -lt $PARALLEL_DOWNLOADS ] && make_run_folder pacman && mkfifo "$work/stderr" &&
-    printf %s "$parallel" >"$work/pacman.conf"
+  parallel_settings='' is_cached='' limit=1
+  for_each_line "$settings" add_parallel_setting && [ "$limit" -gt 1 ] && [ "$limit" -lt $PARALLEL_DOWNLOADS ] &&
+    make_run_directory pacman && mkfifo "$work/stderr" && printf %s "$parallel_settings" >"$work/pacman.conf"
 } 2>/dev/null
 
-# Exits with pacman's status, unless a download has failed. In every language, pacman's error message then contains the node's address.
-run_in_parallel() { # ARGUMENTS
+# Appends one line to the configuration that uses only the node. Fails if the line makes downloads bypass the node.
+# Reads $line, $node. Sets $parallel_settings, $limit, $is_cached.
+add_parallel_setting() {
+  case $line in
+    \[*\]) is_cached='' ;;
+    '#+ '*) is_cached=yes ;;
+    'ParallelDownloads = '*) limit=${line#*= } line="ParallelDownloads = $PARALLEL_DOWNLOADS" ;;
+    "Server = http://$node/"* | 'Server = file:'*) ;;
+    'Server = '*) if [ -n "$is_cached" ]; then return 0; else return 1; fi ;;
+    'CacheServer = '* | 'XferCommand = '*) return 1 ;;
+  esac
+  parallel_settings=$parallel_settings$line$newline
+}
+
+# Exits with pacman's status, unless a download has failed. In every language, pacman's error message then contains the
+# node's address.
+# Reads $work, $node, $program, $config, $noconfirm. Sets $status.
+run_in_parallel() { # ARGUMENT…
   (trap '' HUP TERM && exec tee "$work/errors") <"$work/stderr" >&2 &
-  run_and_wait "$program" --config "$work/pacman.conf" "$@" 2>"$work/stderr"
+  run_and_wait exec_with_node --config "$work/pacman.conf" "$@" 2>"$work/stderr"
   wait
-  trap - HUP INT QUIT TERM
   has_failed=''
-  [ "$status" = 0 ] || [ -n "$stopped" ] || ! grep -qF -e "$node" "$work/errors" || has_failed=yes
+  [ "$status" = 0 ] || [ -n "$is_interrupted" ] || ! grep -qF -e "$node" "$work/errors" || has_failed=yes
   rm -rf "$work"
   [ -n "$has_failed" ] || exit "$status"
   echo "imirror: A download from $node failed. Running pacman again with its own mirrors." >&2
-  is_node "$node" || exec "$program" ${config:+--config "$config"} "$@"
+  [ -n "$noconfirm" ] || echo 'imirror: Nothing has been installed yet, so pacman repeats its questions.' >&2
+  is_node "$node" || exec_as_caller "$program" ${config:+--config "$config"} "$@"
 }
 
 # --- pamac's service gets a copy of the mirror list with the node in its first line. The copy is bind-mounted, so it
 # must be updated in place.
 
-LIST=/etc/pacman.d/mirrorlist
+MIRROR_LIST=/etc/pacman.d/mirrorlist
 
-copy_list() { # COPY
+# Writes the copy of the mirror list. Creates no copy if no node responds.
+# Reads $program. Sets $node.
+copy_mirror_list() { # COPY
   # If the service has regenerated the mirror list in the copy, write the new list back to the real file.
   if [ -s "$1" ] && [ -s "$1.written" ] && ! is_same "$1" "$1.written"; then
-    grep -vxF -e "$(sed q "$1.written")" "$1" | write_back $LIST || return
+    grep -vxF -e "$(sed q "$1.written")" "$1" | write_back $MIRROR_LIST || return
   fi
-  find_node || [ -e "$1" ] || return
-  first=$(sed -n 's/^[[:space:]]*Server[[:space:]]*=[[:space:]]*\([^[:space:]]*\).*/\1/p' $LIST | sed q)
-  line='# No node has these repositories now.'
-  [ -z "$node" ] || ! is_for_node "$first" "$(all_signed "${first%%\$*}")" || line="Server = $at"
-  { printf '%s\n' "$line" && cat $LIST; } >"$1.new" || return
+  mirror=$(sed -n 's/^[[:space:]]*Server[[:space:]]*=[[:space:]]*\([^[:space:]]*\).*/\1/p' $MIRROR_LIST | sed q)
+  require_node "$mirror" || [ -e "$1" ] || return
+  first_line='# No node can serve these repositories at the moment.' is_signed=''
+  ! all_require_signatures "${mirror%%\$*}" || is_signed=yes
+  ! map_to_node "$mirror" "$is_signed" || first_line="Server = $at"
+  { printf '%s\n' "$first_line" && cat $MIRROR_LIST; } >"$1.new" || return
   # Remove the `.written` reference first, so that a partially written copy is not mistaken for a change by the service.
   is_same "$1" "$1.new" || { rm -f "$1.written" && cat "$1.new" >"$1"; } || return
   mv -f "$1.new" "$1.written"
 }
 
-# Prints `yes` if signatures protect every repository that uses this server.
-all_signed() { # URL
+# Succeeds if signatures protect every repository that uses this server.
+# Reads $program.
+all_require_signatures() { # URL
   conf=${program%/*}/pacman-conf
   repositories=$("$conf" --repo-list) || return
   for repository in $repositories; do
     "$conf" --repo "$repository" Server | grep -qF -e "$1" || continue
-    [ -n "$(signed "$("$conf" --repo "$repository" SigLevel | grep . || "$conf" SigLevel)")" ] || return
+    requires_signatures "$("$conf" --repo "$repository" SigLevel | grep . || "$conf" SigLevel)" || return
   done
-  echo yes
 }
 
 find_program pacman
 case $1 in
   --imirror)
-    export IMIRROR_CHECK=yes
-    options "$@"
-    find_node && with_node
+    IMIRROR_CHECK=yes
+    parse_arguments "$@"
+    unset_node_proxy
+    generate_settings
+    printf %s "$settings"
     exit 0
     ;;
   --imirror=*)
-    # Write the configuration for a service. The file is created only if a node responds.
+    # Write the configuration for a service. The file is created only if a repository uses the node.
     file=${1#*=}
-    options
+    parse_arguments
     rm -f "$file"
-    mkdir -p "${file%/*}" && find_node && with_node >"$file.$$" && grep -q '^#+' "$file.$$" && mv "$file.$$" "$file"
+    mkdir -p "${file%/*}" && generate_settings && printf %s "$settings" >"$file.$$" && mv "$file.$$" "$file"
     exit
     ;;
   --imirror-list=*)
     file=${1#*=}
-    mkdir -p "${file%/*}" && copy_list "$file"
+    mkdir -p "${file%/*}" && copy_mirror_list "$file"
     exit
     ;;
 esac
-options "$@"
-if fetches && [ -d /dev/fd ] && find_node; then
-  settings=$(with_node)
-  case $settings in *'#+ '*) run "$@" ;; esac
+parse_arguments "$@"
+if may_download; then
+  unset_node_proxy
+  if [ -d /dev/fd ] && generate_settings; then exec_with_settings "$@"; fi
 fi
-exec "$program" "$@"
+exec_as_caller "$program" "$@"

@@ -327,10 +327,26 @@ remember_found() { # PATH
   found=$1
 }
 
-# Prints a self-contained shell program: the marker line, client.sh and the program NAME.
+# Prints a self-contained shell program: the marker line, the shared parts and the program NAME.
+# Reads $OURS, $SELF, $root.
 shell_program() { # NAME
-  say '#!/bin/sh'
+  interpreter_line
   say "# $OURS; $SELF --undo deletes it."
+  program environment.sh
   program client.sh
   program "$1"
+}
+
+# Prints the `#!` line of a shell program. bash warns about an unknown LC_ALL before it runs the first command, so where
+# /bin/sh is bash, `env` moves that variable aside if it can.
+# Reads $root.
+interpreter_line() {
+  case $(readlink "$root/bin/sh") in
+    *bash)
+      # shellcheck disable=SC2016
+      ! grep -qs split-string "$root/usr/bin/env" ||
+        { say '#!/usr/bin/env -S IMIRROR_LC_ALL=${LC_ALL} LC_ALL=C /bin/sh -p' && return; }
+      ;;
+  esac
+  say '#!/bin/sh'
 }

@@ -42,11 +42,12 @@ END
 
 # Prints a program as the setup would install it, or nothing if it is only a part of others. deploy/packages calls this
 # function to create the files in $PACKAGE_DIRECTORY/scripts.
-# Sets $SELF.
+# Sets $SELF, $root.
 print_packaged_program() { # NAME
-  SELF=$PACKAGE_SCRIPT
+  # The package must not depend on the shell of the machine that builds it.
+  SELF=$PACKAGE_SCRIPT root=/nonexistent
   case $1:$(program "$1") in
-    client.sh:*) ;;
+    client.sh:* | environment.sh:*) ;;
     *.py:* | *.pl:* | "$1:#!"*) program "$1" ;;
     *) shell_program "$1" ;;
   esac

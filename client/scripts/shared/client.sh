@@ -1,26 +1,39 @@
-# --- Shared by all imirror shell programs: choosing a node and mapping URLs to it
+# --- Shared by all imirror shell programs and by the setup script: HTTP requests and choosing a node
 
 HERE=/usr/local/lib/imirror
 # Holds copies of package manager settings. /run/imirror is unsuitable: if this machine is also a node, that directory
 # belongs to the node's user and is removed when the node stops.
 RUN=/run/imirror-client
+newline='
+'
 user_agent=''
 
-# Prints the configured nodes in order of preference, one HOST:PORT per line.
+# Prints the fixed list of nodes in order of preference, one HOST:PORT per line.
+# Reads $HERE.
 nodes() {
   cat "$HERE/nodes" 2>/dev/null
 }
 
 # Prints the response body, bypassing any proxy. Fails on network and HTTP errors.
+# Uses no variables.
 get() { # SECONDS URL
   if command -v curl >/dev/null; then
     curl -qgfs --noproxy '*' -m "$1" "$2"
   else
-    (use_proxy '' "$2" && exec timeout "$1" wget -q -O - "$2")
+    (use_proxy '' "$2" && run_wget "$1" -q -O - "$2")
   fi
 } </dev/null 2>/dev/null
 
-# Sets the proxy, or disables it for URL. `no_proxy` is needed because wget's configuration can also set a proxy.
+# Runs wget with a timeout, and without the user's ~/.wgetrc.
+# Uses no variables.
+run_wget() { # SECONDS ARGUMENT…
+  wget_timeout=$1
+  shift
+  WGETRC=/dev/null timeout "$wget_timeout" wget "$@"
+}
+
+# Sets the proxy, or disables it for URL. `no_proxy` is needed because /etc/wgetrc can also set a proxy.
+# Sets the proxy variables in the environment, so call it in a subshell.
 use_proxy() { # PROXY | '' URL
   export http_proxy="$1"
   [ -z "$1" ] || return 0
@@ -29,17 +42,16 @@ use_proxy() { # PROXY | '' URL
   export HTTP_PROXY='' all_proxy='' ALL_PROXY='' no_proxy="${direct_host%:*}"
 }
 
-# Sends a request to the node with the package manager's `$user_agent`, because some servers accept only known clients.
-# Stores the start of the response in $answer and its status in $code. Fails unless the status is 200, and then stores
-# the reason in $why.
-# Without a PROXY argument, the proxy in the environment is ignored too.
+# Sends a request to the node with the package manager's user agent, because some servers accept only known clients.
+# Fails unless the status is 200. Without a PROXY argument, the proxy in the environment is ignored too.
+# Reads $node, $user_agent. Sets $answer (the start of the response), $code (its status), and $why if it fails.
 request() { # SECONDS URL [PROXY]
   answer=$(
     case $#:${3:-} in 2:) use_proxy '' "$2" ;; 3:?*) use_proxy "$3" ;; esac
     if command -v curl >/dev/null; then
       curl -qgis -m "$1" -A "$user_agent" "$2"
     else
-      timeout "$1" wget -qS -U "$user_agent" -O - "$2" 2>&1
+      run_wget "$1" -qS -U "$user_agent" -O - "$2" 2>&1
     fi </dev/null 2>/dev/null | head -c 65536 | tr -cd ' -~\n'
   )
   code=${answer#*HTTP/* }
@@ -63,113 +75,103 @@ request() { # SECONDS URL [PROXY]
 PROBE=/-/proxy.pac
 
 # Checks the response body, because on another network this address may belong to a server that accepts any request.
+# Uses no variables.
 is_node() { # HOST:PORT
   get 2 "http://$1$PROBE" | grep -q FindProxyForURL
 }
 
-# Succeeds if the server responds, with any status.
-reaches() { # URL
+# Succeeds if the server responds to this machine, with any status.
+# Reads the proxy variables in the environment.
+is_reachable() { # URL
   if command -v curl >/dev/null; then
     curl -qgs -m 2 -o /dev/null "$1"
   else
     # wget exits with status 8 if the server returned an HTTP error.
-    timeout 2 wget -q -O /dev/null "$1" || [ $? = 8 ]
+    run_wget 2 -q -O /dev/null "$1" || [ $? = 8 ]
   fi
 } </dev/null 2>/dev/null
 
+checked_proxy=''
 # Succeeds if a manually configured proxy appears to be a node, possibly under another name. Callers ignore such a
 # proxy, because it would prevent the fallback to upstream. Other proxies also use port 3142, and they are kept as long
 # as they respond.
-# The most recent result is cached.
-is_node_by_hand() { # PROXY_URL
-  [ "$1" != "${by_hand:-}" ] || return "$is_by_hand"
-  by_hand=$1 is_by_hand=1 server=${1#http://}
-  server=${server%/}
-  if nodes | grep -qxF -e "$server"; then
-    is_by_hand=0
-  elif [ "${server##*:}" = 3142 ]; then
-    if is_node "$server" || ! reaches "http://$server/"; then is_by_hand=0; fi
+# Sets $checked_proxy and $checked_proxy_status, which cache the most recent result.
+is_node_proxy() { # PROXY_URL
+  [ "$1" != "$checked_proxy" ] || return "$checked_proxy_status"
+  checked_proxy=$1 checked_proxy_status=1 proxy_address=${1#http://}
+  proxy_address=${proxy_address%/}
+  if grep -qsxF -e "$proxy_address" "$HERE/nodes"; then
+    checked_proxy_status=0
+  elif [ "${proxy_address##*:}" = 3142 ]; then
+    if is_node "$proxy_address" || ! is_reachable "http://$proxy_address/"; then checked_proxy_status=0; fi
   fi
-  return "$is_by_hand"
+  return "$checked_proxy_status"
 }
 
-# Probes all nodes in parallel, and sets $node to the most preferred one that responds within two seconds.
-find_node() {
-  answers=''
-  for node in $(nodes); do
+# Chooses the node for this run, and fails if there is none. The client program chooses it if this machine follows a
+# site. The fixed list applies otherwise, and if that program is broken. URL is a repository that the package manager
+# reaches without a proxy of its own; if its server is much nearer than any node, no node is used.
+# Reads $HERE, $IMIRROR_CHECK and the proxy variables. Sets $node, which is empty if it fails.
+find_node() { # [URL]
+  if [ -e "$HERE/site" ]; then
+    case ${IMIRROR_CHECK:-}${http_proxy:-}${https_proxy:-}${HTTPS_PROXY:-}${all_proxy:-}${ALL_PROXY:-}:${1:-} in
+      :http://* | :https://*) server_of "$1" && set -- --server "$server" ;;
+      *) set -- ;;
+    esac
+    # The client program limits its own wait, so this timeout only guards against a damaged binary.
+    node=$(exec timeout 5 "$HERE/imirror" client choose "$@" </dev/null)
+    case $?:$node in
+      0:*[!]A-Za-z0-9._:[-]*) ;;
+      0:?*:[0-9]*) return 0 ;;
+      # No node of the site responds, or the server is nearer. The listed addresses may now belong to other machines.
+      [34]:) return 1 ;;
+    esac
+  fi
+  find_listed_node
+} 2>/dev/null
+
+has_chosen_node=''
+# Calls `find_node` the first time, and repeats its result afterwards.
+# Sets $node, $has_chosen_node, and $why if it fails.
+require_node() { # [URL]
+  [ -n "$has_chosen_node" ] || find_node "${1:-}"
+  has_chosen_node=yes
+  [ -n "$node" ] || { why='no node responds' && return 1; }
+}
+
+# Probes all listed nodes in parallel, and chooses the first one in the list that responds within two seconds.
+# Reads $HERE. Sets $node, which is empty if it fails.
+find_listed_node() {
+  listed_nodes=''
+  while read -r node || [ -n "$node" ]; do listed_nodes="$listed_nodes $node"; done <"$HERE/nodes"
+  set --
+  # An IPv6 address in brackets must not be expanded as a pattern.
+  case $- in *f*) glob_option=-f ;; *) glob_option=+f && set -f ;; esac
+  for node in $listed_nodes; do
     is_node "$node" &
-    answers="$answers $!"
+    set -- "$@" "$node" $!
   done
-  for node in $(nodes); do
-    answers=${answers# }
-    asked=${answers%% *}
-    answers=${answers#"$asked"}
-    if wait "$asked"; then
-      # shellcheck disable=SC2086
-      [ -z "$answers" ] || kill $answers 2>/dev/null
-      wait
-      return 0
-    fi
-  done
+  set "$glob_option"
   node=''
-  return 1
+  while [ $# -gt 0 ]; do
+    [ -z "$node" ] || kill "$2"
+    ! wait "$2" || node=${node:-$1}
+    shift 2
+  done
+  [ -n "$node" ]
 } >/dev/null 2>&1
 
-# Sets $at to the equivalent URL on the node. Fails if the URL is private or unsupported.
-at_node() { # URL [list]
-  ! is_private "$@" || return
-  case $1 in
-    *[[:space:]]*) return 1 ;;
-    https://?*) at=http://$node/HTTPS///${1#https://} ;;
-    http://?*)
-      at=${1#http://}
-      # Add the port to a host name without a domain, so that the node does not mistake it for a configured repository
-      # name. `HTTPS` is exempt, because apt-cacher-ng and imirror clients write https:// as HTTPS///.
-      case ${at%%/*} in *.* | *:* | HTTPS) ;; *) at=${at%%/*}:80${at#"${at%%/*}"} ;; esac
-      at=http://$node/$at
-      ;;
-    *) return 1 ;;
-  esac
-}
-
-# Sets $at to the base URL on the node that represents a metalink or mirror list. Fails in the same cases as `at_node`.
-list_at_node() { # URL
-  ! is_private "$1" list || return
-  at=${1#*://}
-  case $1 in
-    http://*\?* | https://*\?*) at=http://$node/-/list/${1%%://*}/${at%%\?*}/-\?${at#*\?} ;;
-    http://?* | https://?*) at=http://$node/-/list/${1%%://*}/$at/- ;;
-    *) return 1 ;;
-  esac
-  # Commas separate base URLs, so keep only the first value of a comma-separated parameter.
-  case $at in *,*) at=$(printf '%s' "$at" | sed 's/,[^&]*//g') ;; esac
-}
-
-# --- Private URLs, which are never sent to a node. See private_urls.txt for examples. apt.pl implements the same rule.
-
-# Path components that look random but are public: digests, package directories, timestamps and the final file name.
-PUBLIC_PARTS='/by-hash/[^/]*/[^/]*|/(guids|blobstore)/[^/]*|/[0-9]{8}T[0-9]{6}Z|/pool/.*|/[^/]*[.][^/]*$'
-# Matches a change of character class, such as a letter followed by a digit. Tokens have many such changes; words have
-# few.
-CHANGE='([a-z][A-Z0-9]|[A-Z][0-9]|[0-9][A-Za-z])'
-TOKENS="/priv/|/eyJ|[0-9a-f]{8}-[0-9a-f]{4}-|[A-Z2-7]{16}|[0-9a-f]{32}|(${CHANGE}[0-9A-Za-z_-]*){4}"
-
-PRIVATE='its URL contains a user name, a query string or a token, which are never sent to a node'
-
-# A secret in a query string cannot be recognised, so queries count as private. The exception is a mirror list URL that
-# uses only these parameters, which select mirrors.
-LIST_PARAMETERS='repo|arch|release|version|platform|section|source|debug|infra|content|protocol|country|cc|countme'
-
-# Succeeds if the URL contains a user name, a query string, or a token in its path.
-is_private() { # URL [list]
-  private_rest=${1#*://}
-  case ${private_rest%%[/?]*} in *@*) return 0 ;; esac
-  case ${2:-}:$private_rest in
-    list:*\?*) ! printf '%s\n' "${private_rest#*\?}" | tr '&' '\n' | grep -Eqv "^($LIST_PARAMETERS)=" || return 0 ;;
-    *\?*) return 0 ;;
-  esac
-  case $private_rest in */*) ;; *) return 1 ;; esac
-  private_rest=$(printf '%s\n' "/${private_rest#*/}" | sed -E -e 's/[?&=]/\//g' -e "s!$PUBLIC_PARTS!/!g")
-  printf '%s\n' "$private_rest" | grep -Eq "$TOKENS" ||
-    printf '%s\n' "$private_rest" | tr -c '0-9A-Za-z' '\n' | grep -E '.{12}' | grep -Ev '^[a-z]+[0-9]+[a-z]+$' | grep -Eq "$CHANGE.*$CHANGE"
+# Runs COMMAND for each line of TEXT that is not empty, and stops if it fails. `read` would need a system call for each
+# byte.
+# Sets $line.
+for_each_line() { # TEXT COMMAND
+  case $- in *f*) glob_option=-f ;; *) glob_option=+f && set -f ;; esac
+  IFS=$newline
+  # shellcheck disable=SC2086
+  set -- "$2" $1
+  unset IFS
+  set "$glob_option"
+  line_command=$1
+  shift
+  for line; do "$line_command" || return; done
 }

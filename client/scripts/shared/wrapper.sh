@@ -3,78 +3,95 @@
 # with a temporary copy of its settings in which the node comes first. If no node responds, or the command downloads
 # nothing, it runs unchanged.
 
-# Sets $program to the path of the real package manager.
+# Finds the real package manager, or exits as a shell does for an unknown command.
+# Sets $program.
 find_program() { # NAME
-  forget_node_as_proxy
   for program in /usr/bin /usr/sbin /bin /sbin; do
     program=$program/$1
-    if [ -x "$program" ]; then
-      # Skip imirror wrappers, which have a marker in their second line.
-      { read -r _ && read -r second; } <"$program"
-      case $second in *'Written by imirror'*) ;; *) return ;; esac
-    fi
-  done 2>/dev/null
+    if [ -x "$program" ] && ! is_wrapper "$program"; then return; fi
+  done
   printf '%s: command not found\n' "$1" >&2
   exit 127
 }
 
-forget_node_as_proxy() {
-  [ -z "${http_proxy:-}" ] || ! is_node_by_hand "$http_proxy" || unset http_proxy
-  [ -z "${HTTP_PROXY:-}" ] || ! is_node_by_hand "$HTTP_PROXY" || unset HTTP_PROXY
+# Succeeds for an imirror wrapper, which has a marker in its second line.
+# Uses no variables.
+is_wrapper() { # FILE
+  { read -r line && [ "$line" != "${line#\#!}" ] && read -r line; } <"$1" &&
+    [ "$line" != "${line#*Written by imirror}" ]
+} 2>/dev/null
+
+# Removes a proxy variable that names a node, because it would prevent the fallback to upstream.
+# Reads and unsets $http_proxy and $HTTP_PROXY.
+unset_node_proxy() {
+  [ -z "${http_proxy:-}" ] || ! is_node_proxy "$http_proxy" || unset_for_caller http_proxy
+  [ -z "${HTTP_PROXY:-}" ] || ! is_node_proxy "$HTTP_PROXY" || unset_for_caller HTTP_PROXY
 }
 
-# Creates a directory for this run and stores its path in $work. The wrapper cannot clean up after `exec`, so the
-# directory is named after the process ID, and a later run removes it.
-make_run_folder() { # NAME
-  for work in "$RUN/$1".*; do [ -e "/proc/${work##*.}" ] || rm -rf "$work"; done
+# Succeeds if the wrapper can read FILE without consuming input that is meant for the package manager.
+# Uses no variables.
+is_rereadable() { # FILE
+  case $1 in /dev/fd/* | /dev/std* | /proc/*) return 1 ;; esac
+  [ -f "$1" ]
+}
+
+# Creates a private directory for this run. The wrapper cannot clean up after `exec`, so the directory is named after
+# the process ID, and a later run removes it.
+# Reads $RUN. Sets $work.
+make_run_directory() { # NAME
   work=$RUN/$1.$$
-  mkdir -p "$RUN" && rm -rf "$work" && mkdir -m 700 "$work"
+  set -- "$RUN/$1".*
+  for old in "$@"; do
+    shift
+    if [ -e "$old" ] && { [ "$old" = "$work" ] || [ ! -e "/proc/${old##*.}" ]; }; then set -- "$@" "$old"; fi
+  done
+  # shellcheck disable=SC2174 # Only the last directory is private.
+  { [ $# = 0 ] || rm -rf "$@"; } && mkdir -p -m 700 "$work"
 } 2>/dev/null
 
 # Runs COMMAND in this process group and forwards signals to it. Used instead of `exec` when the wrapper has work to do
-# afterwards.
+# afterwards. A background command would read /dev/null, so standard input is passed on through descriptor 9.
+# Sets $status, and $is_interrupted if a signal arrived.
 run_and_wait() { # COMMAND…
-  stopped=''
-  trap 'stopped=yes; kill "$child"' QUIT TERM
-  trap 'stopped=yes; kill -HUP "$child"' HUP
-  trap 'stopped=yes; kill -INT "$child"' INT
-  exec 3<&0
-  "$@" <&3 3<&- &
+  is_interrupted=''
+  trap 'is_interrupted=yes; kill "$child"' QUIT TERM
+  trap 'is_interrupted=yes; kill -HUP "$child"' HUP
+  trap 'is_interrupted=yes; kill -INT "$child"' INT
+  if { true 9<&0; } 2>/dev/null; then { "$@" <&9 9<&- & } 9<&0; else "$@" & fi
   child=$!
-  exec 3<&-
   while :; do
     wait "$child"
     status=$?
     kill -0 "$child" 2>/dev/null || break
   done
+  trap - HUP INT QUIT TERM
 }
 
-servers=' '
+checked_servers=' '
 # Succeeds if the node can reach the server. Also succeeds if this machine cannot reach it either, because the node may
 # have the files cached.
-gets_to() { # URL
-  server=${1#*://}
-  server=${1%%://*}://${server%%[/?]*}/
-  case $servers in
+# Reads $node. Sets $server, and $checked_servers, which caches the results.
+node_can_serve() { # URL
+  server_of "$1"
+  case $checked_servers in
     *" +$server "*) return 0 ;;
     *" -$server "*) return 1 ;;
   esac
-  if get 2 "http://$node$PROBE?$server" >/dev/null || ! reaches "$server"; then
-    servers="$servers +$server "
+  if get 2 "http://$node$PROBE?$server/" >/dev/null || ! is_reachable "$server/"; then
+    checked_servers="$checked_servers +$server "
   else
-    servers="$servers -$server "
+    checked_servers="$checked_servers -$server "
     return 1
   fi
 }
 
-# Succeeds if URL can be fetched through the node, and otherwise sets $why. `yes` means that the repository is signed.
-is_for_node() { # URL [yes]
-  case $2:$1 in :https:*) why='its packages are not signed: only HTTPS protects them' && return 1 ;; esac
-  if is_private "$1"; then
-    why=$PRIVATE
-  elif ! at_node "$1"; then
+# Succeeds if a repository can be fetched through a node. The first such repository causes the choice of the node.
+# Reads $IMIRROR_CHECK. Sets $node, $at, and $why if it fails.
+map_to_node() { # URL IS_SIGNED
+  is_cacheable "$1" "$2" && require_node "$1" || return
+  if ! at_node "$1"; then
     why='unsupported URL scheme or format'
-  elif ! gets_to "$1"; then
+  elif ! node_can_serve "$1"; then
     why="$node cannot reach the upstream server"
     [ -z "${IMIRROR_CHECK:-}" ] || request 10 "$at/"
   else
@@ -83,13 +100,16 @@ is_for_node() { # URL [yes]
   return 1
 }
 
-# Adds the node to `no_proxy`, because the proxy may be unable to reach it. Both spellings are set, since programs
-# differ in which they prefer.
-bypass_proxy() {
+# Runs the package manager with the node added to `no_proxy`, because a proxy may be unable to reach the node. Both
+# spellings are set, since programs differ in which they prefer.
+# Reads $program, $node, $no_proxy, $NO_PROXY.
+exec_with_node() { # ARGUMENT…
   host=${node%:*}
   host=${host#[}
   host=${host%]}
-  small=${no_proxy-${NO_PROXY-}} large=${NO_PROXY-${no_proxy-}}
-  [ "$small" = '*' ] || export no_proxy="$host${small:+,$small}"
-  [ "$large" = '*' ] || export NO_PROXY="$host${large:+,$large}"
+  lower=${no_proxy-${NO_PROXY-}} upper=${NO_PROXY-${no_proxy-}}
+  set -- "$program" "$@"
+  [ "$lower" = '*' ] || set -- "no_proxy=$host${lower:+,$lower}" "$@"
+  [ "$upper" = '*' ] || set -- "NO_PROXY=$host${upper:+,$upper}" "$@"
+  exec_as_caller "$@"
 }

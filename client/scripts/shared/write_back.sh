@@ -3,6 +3,7 @@
 # original.
 
 # Atomically replaces FILE with standard input, keeping its owner and permissions.
+# Uses no variables.
 write_back() { # FILE
   real=$(readlink -f "$1")
   beside=${real%/*}/.${real##*/}.imirror.new
@@ -12,6 +13,7 @@ write_back() { # FILE
 }
 
 # Compares two files without cmp, which minimal systems lack.
+# Uses no variables.
 is_same() { # FILE FILE
   [ "$(cat "$1")" = "$(cat "$2")" ]
 } 2>/dev/null

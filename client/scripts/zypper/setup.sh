@@ -4,32 +4,40 @@
 
 FAMILIES="$FAMILIES zypper"
 
+# Sets $place to the path that exists if zypper is installed.
 zypper_place() {
   place=/etc/zypp/repos.d
 }
 
+# Stages the wrapper, the URL resolver and the settings for PackageKit.
+# Reads $root. Sets $place, $zypper.
 zypper_files() {
   in_path zypper || return
   write /usr/lib/zypp/plugins/urlresolver/imirror 755 shell_program zypper-url
   zypper=$place/zypper
   ! has_library packagekit-backend/libpk_backend_zypp.so || zypper_for_packagekit
   for program in /usr/sbin/yast2 /usr/bin/myrlyn; do
-    [ ! -e "$root$program" ] || leave "$program: it is started by its full path and edits the repository files that it reads, so it bypasses the cache"
+    [ ! -e "$root$program" ] ||
+      leave "$program is started by its full path and edits the repository files that it reads."
   done
 }
 
 # Gives PackageKit the same kind of copies as zypper. PackageKit clears its environment, so their location must be set
 # in a file: zypp.conf, or a drop-in if libzypp is recent enough to run without zypp.conf.
+# Reads $root, $zypper.
 zypper_for_packagekit() {
   settings=/etc/zypp/zypp.conf
   if [ ! -e "$root$settings" ]; then
     settings=$settings.d/zz-imirror.conf
-    write $settings 644 say "# $OURS; $SELF --undo deletes it. PackageKit sees another file in its place."
+    write $settings 644 \
+      say "# $OURS; $SELF --undo deletes it. For PackageKit, systemd mounts a generated file here."
   fi
   show_copy packagekit zypper $settings "$zypper --imirror=" "WorkingDirectory=-$RUN/packagekit
 ExecStopPost=-$zypper --imirror-end"
 }
 
+# Tests the wrapper.
+# Sets $why if it fails.
 zypper_check() {
   check_in_path zypper 'ZYpp 17'
 }

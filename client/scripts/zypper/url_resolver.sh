@@ -4,9 +4,9 @@
 # directory of the current run. Only the name of that directory is taken from `ZYPP_CONF`, because the full path
 # resolves only in libzypp's process. PackageKit sets no variables and uses a fixed directory.
 
-folder=${ZYPP_CONF%/*}
-folder=${folder##*/}
-folder=$RUN/${folder:-packagekit} url='' list='' again='' proxy='' user_agent='ZYpp 17' why='no node responds'
+work=${ZYPP_CONF%/*}
+work=${work##*/}
+work=$RUN/${work:-packagekit} url='' list='' again='' proxy='' user_agent='ZYpp 17' why='no node responds' tab='	'
 while IFS= read -r line && [ -n "$line" ]; do
   case $line in
     url:*) url=${line#url:} ;;
@@ -15,61 +15,72 @@ while IFS= read -r line && [ -n "$line" ]; do
     proxy:*) proxy=${line#proxy:} ;;
   esac
 done
-tab=$(printf '\t')
 
-# Sets $place and $why from an earlier result for the same URL, if there is one.
-recall() {
-  while IFS=$tab read -r asked place why; do [ "$asked" != "$url$list" ] || return 0; done <"$folder/places"
+# Succeeds if this run has already resolved the same URL.
+# Reads $work, $url, $list. Sets $result, $why.
+load_result() {
+  while IFS=$tab read -r known result why; do [ "$known" != "$url$list" ] || return 0; done <"$work/results"
   return 1
 } 2>/dev/null
 
-# Sets $node. Once a probe has failed, the rest of the run uses no node. A working node is probed again after a URL has
-# failed, and after a minute, for example when zypper has waited at a prompt.
-choose_node() {
-  [ ! -e "$folder/gone" ] || return
-  if read -r node <"$folder/node"; then
-    if [ "$again" != 2 ] && { [ -n "$again" ] || [ -z "$(find "$folder/node" -mmin +0)" ]; }; then return; fi
+# Chooses the node once per run. After a probe has failed, the rest of the run uses no node. A working node is probed
+# again after a URL has failed, and after a minute, for example when zypper has waited at a prompt.
+# Reads $work, $again, $url, $list. Sets $node.
+load_node() {
+  [ ! -e "$work/gone" ] || return
+  IFS=. read -r now _ </proc/uptime
+  if read -r node probed_at <"$work/node"; then
+    if [ "$again" != 2 ] && { [ -n "$again" ] || [ $((${now:-0} - ${probed_at:-0})) -lt 60 ]; }; then return; fi
     is_node "$node"
-  else
+  elif [ -e "$work/proxy" ]; then
     find_node
-  fi && printf '%s\n' "$node" >"$folder/node" && return
-  true >"$folder/gone"
+  else
+    find_node "$url$list"
+  fi && printf '%s %s\n' "$node" "$now" >"$work/node" && return
+  true >"$work/gone"
   return 1
 } 2>/dev/null
 
-has_repository() {
+# Succeeds if the node serves the repository's top-level metadata.
+# Reads $node, $url, $list. Sets $at, and $why if it fails.
+node_has_repository() {
   if [ -n "$list" ]; then list_at_node "$list"; else at_node "$url"; fi || return
   index=${at%%\?*}
   index=${index%/}/repodata/repomd.xml${at#"${at%%\?*}"}
-  request 2 "$index" || { [ -z "$code" ] && gets_to "$url$list" && request 10 "$index"; }
+  request 2 "$index" || { [ -z "$code" ] && node_can_serve "$url$list" && request 10 "$index"; }
 }
 
 # Prints the first mirror in the metalink or mirror list.
+# Reads $list.
 find_mirror() {
-  { curl -qgfs -m 30 "$list" || timeout 30 wget -q -O - "$list"; } 2>/dev/null | sed 's/[<> ]/\
-/g' | sed -n '/^https\{0,1\}:/{s,repodata/repomd.xml$,,;p;q;}'
+  { curl -qgfs -m 30 "$list" || run_wget 30 -q -O - "$list"; } 2>/dev/null </dev/null | tr '<>' '  ' | tr ' ' '\n' |
+    sed -n '/^https\{0,1\}:/{s,repodata/repomd.xml$,,;p;q;}'
 }
 
-without_proxy() {
-  case $place in *\?*) place="$place&proxy=_none_" ;; *) place="$place?proxy=_none_" ;; esac
+# Adds the parameter that makes libzypp bypass its proxy.
+# Sets $result.
+disable_proxy() {
+  case $result in *\?*) result="$result&proxy=_none_" ;; *) result="$result?proxy=_none_" ;; esac
 }
 
-use_own() {
-  place=${url:-$(find_mirror)}
-  [ "$proxy" != _none_ ] || without_proxy
+# Resolves to the upstream URL.
+# Reads $url, $list, $proxy. Sets $result.
+use_upstream() {
+  result=${url:-$(find_mirror)}
+  [ "$proxy" != _none_ ] || disable_proxy
 }
 
-if ! choose_node; then
-  use_own
-elif ! recall; then
-  if has_repository; then
+if ! load_node; then
+  use_upstream
+elif ! load_result; then
+  if node_has_repository; then
     # zypper's proxy may be unable to reach the node.
-    place=$at
-    without_proxy
+    result=$at
+    disable_proxy
   else
-    use_own
+    use_upstream
   fi
-  printf '%s\t%s\t%s\n' "$url$list" "$place" "$why" >>"$folder/places"
+  printf '%s\t%s\t%s\n' "$url$list" "$result" "$why" >>"$work/results"
 fi 2>/dev/null
 [ -z "${IMIRROR_CHECK:-}" ] || printf '%s\n' "$why" >&2
-printf 'RESOLVEDURL\n\n%s\0' "$place"
+printf 'RESOLVEDURL\n\n%s\0' "$result"

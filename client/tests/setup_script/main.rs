@@ -4,6 +4,7 @@
 mod automation;
 mod binary;
 mod earlier;
+mod programs;
 mod tools;
 
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use imirror_client::scripts::{PROGRAMS, setup_script as script};
+use imirror_client::scripts::setup_script as script;
 
 /// The programs that systems call `sh`.
 const SHELLS: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"]];
@@ -389,50 +390,6 @@ fn wrong_usage_exits_2_with_the_reason() {
     assert!(machine.sh("--help").1.contains("--undo"));
 }
 
-/// Programs in three languages have the rule; each is held to the same table. A `query` shows no secret, but may have one; a `list` of mirrors
-/// may reach a node as such, not as a repository.
-#[test]
-fn urls_that_only_their_own_server_may_see() {
-    let sh = ". client/scripts/shared/client.sh
-        while read -r kind url; do
-          if is_private \"$url\" list; then found=private; elif is_private \"$url\"; then found=list; else found=public; fi
-          [ \"$kind\" != query ] || kind=private
-          [ \"$kind\" = \"$found\" ] || echo \"$found: $url\"
-        done <tests/fixtures/private_urls.txt";
-    let perl = r#"open my $file, '<', 'client/scripts/apt/transport.pl' or die; my $program = join '', <$file>;
-        $program =~ s/^main\(\@ARGV\);$//m; eval $program; die $@ if $@;
-        open my $table, '<', 'tests/fixtures/private_urls.txt' or die;
-        while (<$table>) { my ($kind, $url) = /(\S+) (.*)/; print "$kind: $url\n" if is_private($url) xor $kind ne 'public' }"#;
-    let shells = SHELLS.map(|shell| [shell, &["-c", sh]].concat());
-    for program in shells.into_iter().chain([vec!["perl", "-e", perl]]) {
-        let top = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let ran = Command::new(program[0]).args(&program[1..]).current_dir(top).output().unwrap();
-        let output = [ran.stdout, ran.stderr].concat();
-        assert!(output.is_empty(), "{}: {}", program[0], String::from_utf8_lossy(&output));
-    }
-}
-
-/// A portal has a page for every request.
-#[test]
-fn what_answers_everything_is_no_node() {
-    let portal = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = portal.local_addr().unwrap();
-    std::thread::spawn(move || {
-        for mut stream in portal.incoming().flatten() {
-            let _ = stream.read(&mut [0; 4096]);
-            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\nConnection: close\r\n\r\nwelcome");
-        }
-    });
-    let (node, dir) = (node(), tempfile::tempdir().unwrap());
-    fs::write(dir.path().join("nodes"), format!("{address}\n{node}\n")).unwrap();
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("../client/scripts/shared/client.sh");
-    for shell in SHELLS {
-        let lines = ". \"$0\"; HERE=$1; find_node; echo \"$node\"";
-        let ran = Command::new(shell[0]).args(&shell[1..]).args(["-c", lines]).args([&program, dir.path()]).output();
-        assert_eq!(String::from_utf8_lossy(&ran.unwrap().stdout).trim(), node, "{shell:?}");
-    }
-}
-
 #[test]
 fn foreign_file_at_our_path_is_kept() {
     let machine = Machine::with(&[("etc/apt/apt.conf.d/imirror.conf", b"theirs"), ("etc/apt/sources.list", b"")]);
@@ -440,44 +397,4 @@ fn foreign_file_at_our_path_is_kept() {
     let (code, output) = machine.sh(&format!("--node {}", node()));
     assert!(code == 1 && output.contains("/etc/apt/apt.conf.d/imirror.conf because somebody else's file"), "{output}");
     assert_eq!(machine.all(), before);
-}
-
-/// As they lie there. `tests/run` installs these tools.
-#[test]
-fn programs_on_clients_pass_their_linters() {
-    let dir = tempfile::tempdir().unwrap();
-    let head = PROGRAMS[0].1;
-    let all = PROGRAMS.iter();
-    let mut files: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
-    for (name, text) in all.copied().skip(1).chain([("script", script())]) {
-        let (linter, text) = match text.lines().next().unwrap_or_default() {
-            "#!/usr/bin/perl" => ("perl", text.to_owned()),
-            _ if name.ends_with(".py") => ("python", text.to_owned()),
-            first if first.starts_with("#!") => ("sh", text.to_owned()),
-            _ => ("sh", format!("#!/bin/sh\n{head}{text}")),
-        };
-        let path = dir.path().join(name);
-        fs::write(&path, text).unwrap();
-        files.entry(linter).or_default().push(path);
-    }
-    let python = "ruff check --quiet --isolated --select E4,E7,E9,F --ignore F401 \"$@\" &&
-        mypy --no-error-summary --ignore-missing-imports --disallow-untyped-defs --cache-dir=/dev/null \"$@\"";
-    let linters = [("sh", "shellcheck -e SC2034 \"$@\""), ("perl", "perlcritic --quiet \"$@\""), ("python", python)];
-    for (linter, line) in linters {
-        let ran = Command::new("sh").args(["-c", line, "sh"]).args(&files[linter]).output().unwrap();
-        let output = [ran.stdout, ran.stderr].concat();
-        assert!(ran.status.success(), "{linter}: {}", String::from_utf8_lossy(&output));
-    }
-}
-
-/// All parts share one namespace, in which a second definition would silently replace the first.
-#[test]
-fn no_shell_function_is_defined_twice() {
-    let (before, rest) = script().split_once("\nprogram() {").unwrap();
-    let (_, after) = rest.rsplit_once("\nEND_OF_PROGRAM\n").unwrap();
-    let shared = PROGRAMS.iter().find(|(name, _)| *name == "client.sh").unwrap().1;
-    let lines = [before, shared, after].into_iter().flat_map(str::lines);
-    let mut names: Vec<&str> = lines.filter_map(|line| Some(line.split_once("() {")?.0)).collect();
-    names.sort_unstable();
-    assert_eq!(names.windows(2).find(|pair| pair[0] == pair[1]), None);
 }

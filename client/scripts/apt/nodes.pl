@@ -1,0 +1,141 @@
+
+# --- Choosing and probing nodes
+
+# Timeouts in seconds. The client program limits its own wait, so its timeout only guards against a damaged binary.
+my ($PROBE_TIMEOUT, $CHOOSE_TIMEOUT) = (2, 5);
+
+# Caches whether this machine can reach each server.
+my %is_server_reachable;
+
+# The socket that tells the other transports of this apt run that no listed node responds.
+my $no_node_socket;
+
+# Returns the node for the server of this URL, or undef. The client program chooses it if this machine follows a site.
+# The fixed list applies otherwise, and if that program is broken.
+sub choose_node {
+  my ($uri) = @_;
+  if (-e "$HERE/site") {
+    my ($scheme, $server) = $uri =~ m{\A(https?)://(?:[^/]*@)?([^/?]+)};
+    my @options = $server && !may_use_proxy() && !$ENV{IMIRROR_CHECK} ? ('--server', "$scheme://$server") : ();
+    my ($status, $output) = run_client_program('choose', @options);
+    return $1 if $status == 0 && $output =~ /\A([\w.:\[\]-]+:\d+)\n\z/a;
+    # No node of the site responds, or the server is nearer. The listed addresses may now belong to other machines.
+    return if $status == 3 << 8 || $status == 4 << 8;
+  }
+  return choose_listed_node();
+}
+
+# Runs `imirror client`, and returns its wait status and its output.
+sub run_client_program {
+  my (@arguments) = @_;
+  my $pid = open(my $pipe, q{-|}) // return (-1, q{});
+  if (!$pid) {
+    alarm $CHOOSE_TIMEOUT;
+    open(STDIN, '<', '/dev/null') && open(STDERR, '>', '/dev/null') && exec "$HERE/imirror", 'client', @arguments;
+    exit 1;
+  }
+  my $output = readline($pipe) // q{};
+  close $pipe;
+  return ($?, $output);
+}
+
+# Probes all listed nodes in parallel, and returns the first one in the list that responds.
+sub choose_listed_node {
+  return if !eval { require Socket } || has_no_node_notice();
+  my $chosen;
+  my @probes = map { my $address = $_; [$address, start_probe(sub { responds_as_node($address) })] } @listed_nodes;
+  for (@probes) {
+    my ($candidate, $pid) = @$_;
+    kill KILL => $pid if $pid && defined $chosen;
+    $chosen //= $candidate if probe_succeeded($pid);
+  }
+  post_no_node_notice() if !defined $chosen;
+  return $chosen;
+}
+
+# apt starts one transport per server, some of them late after a redirect, and each would wait for the nodes again. An
+# abstract socket signals that a probe has already failed. The socket disappears when its transport exits at the end of
+# the apt run.
+sub no_node_address { return Socket::pack_sockaddr_un("\0imirror-no-node-$apt_pid") }
+
+sub post_no_node_notice {
+  eval { require Socket } && socket $no_node_socket, Socket::AF_UNIX(), Socket::SOCK_DGRAM(), 0 or return;
+  return bind $no_node_socket, no_node_address();
+}
+
+sub has_no_node_notice {
+  socket my $socket, Socket::AF_UNIX(), Socket::SOCK_DGRAM(), 0 or return;
+  return connect $socket, no_node_address();
+}
+
+sub is_node_up {
+  return probe_succeeded(start_probe(sub { responds_as_node($node) }));
+}
+
+# Checks the response body, because on another network this address may belong to a server that accepts any request.
+sub responds_as_node {
+  my ($address) = @_;
+  my $socket = connect_to($address) or return;
+  syswrite $socket, "GET /-/proxy.pac HTTP/1.0\r\nHost: $address\r\n\r\n";
+  my $response = q{};
+  while (length $response < 65_536 && sysread $socket, $response, 4096, length $response) {
+    return 1 if $response =~ m{\AHTTP/1[.]\d 200.*FindProxyForURL}s;
+  }
+  return;
+}
+
+# Without internet access, a fallback to upstream would only time out.
+sub can_reach_upstream {
+  my ($uri) = @_;
+  my ($scheme, $server) = $uri =~ m{\A(https?)://([^/]+)};
+  $server .= $scheme eq 'https' ? ':443' : ':80' if $server !~ /:\d+\z/;
+  return $is_server_reachable{$server} //= may_use_proxy() || accepts_connections($server);
+}
+
+sub accepts_connections {
+  my ($server) = @_;
+  return probe_succeeded(start_probe(sub { connect_to($server) }));
+}
+
+# Runs a function in a child process with a timeout, and returns the PID. A DNS lookup cannot be interrupted in any
+# other way.
+sub start_probe {
+  my ($probe) = @_;
+  my $pid = fork // return;
+  return $pid if $pid;
+  local @SIG{qw(ALRM INT TERM HUP)} = ('DEFAULT') x 4;
+  alarm $PROBE_TIMEOUT;
+  exit(eval { $probe->() } ? 0 : 1);
+}
+
+sub probe_succeeded {
+  my ($pid) = @_;
+  return defined $pid && waitpid($pid, 0) == $pid && $? == 0;
+}
+
+# Connects to all addresses of HOST:PORT in parallel, and returns the first socket that succeeds.
+sub connect_to {
+  my ($server) = @_;
+  require Fcntl;
+  require Socket;
+  my ($host, $port) = $server =~ /\A\[?(.*?)\]?:(\d+)\z/ or return;
+  my ($error, @addresses) = Socket::getaddrinfo($host, $port, {socktype => Socket::SOCK_STREAM()});
+  my ($connecting, %sockets) = (q{});
+  for my $address (@addresses) {
+    socket my $socket, $address->{family}, Socket::SOCK_STREAM(), 0 or next;
+    fcntl $socket, Fcntl::F_SETFL(), Fcntl::O_NONBLOCK();
+    connect $socket, $address->{addr};
+    vec($connecting, fileno $socket, 1) = 1;
+    $sockets{fileno $socket} = $socket;
+  }
+  while (%sockets && select undef, my $ready = $connecting, undef, undef) {
+    for my $descriptor (grep { vec $ready, $_, 1 } keys %sockets) {
+      my $socket = delete $sockets{$descriptor};
+      vec($connecting, $descriptor, 1) = 0;
+      next if unpack 'i', getsockopt $socket, Socket::SOL_SOCKET(), Socket::SO_ERROR();
+      fcntl $socket, Fcntl::F_SETFL(), 0;
+      return $socket;
+    }
+  }
+  return;
+}

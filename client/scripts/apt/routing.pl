@@ -1,0 +1,195 @@
+
+# --- Deciding which requests go to the node
+
+my $UNSIGNED = 'only HTTPS protects this source, so its metadata comes from the server';
+
+# Maps the URL prefixes of servers that require authentication to the reason for bypassing the cache.
+my %authenticated_prefixes;
+
+# The URL prefixes of the sources that apt accepts only with a signature, and of the other sources.
+my (@signed_prefixes, @unsigned_prefixes);
+
+# Returns the URL on the node for a request. If the request must go upstream, returns undef and the reason.
+sub route_request {
+  my ($uri, $request) = @_;
+  return (undef, 'no node responds') if !$node_transport;
+  my ($scheme, $server, $path) = $uri =~ m{\A(https?)://([^/]+)(/.*)} or return (undef, 'the URL has no path');
+  return (undef, 'the URL already points to a node') if grep { $_ eq $server } $node, @listed_nodes;
+  return (undef, 'its URL contains a user name, a query string or a token, which are never sent to a node')
+    if is_private($uri);
+  my ($prefix) = matching_prefixes($uri, sort keys %authenticated_prefixes);
+  return (undef, $authenticated_prefixes{$prefix}) if $prefix;
+  if ($scheme eq 'http') {
+    # Add the port to a host name without a domain, so that the node does not mistake it for a configured repository
+    # name. `HTTPS` is exempt, because apt-cacher-ng clients write https:// as HTTPS///.
+    $server .= ':80' if $server !~ /[.:]|\AHTTPS\z/;
+    return "http://$node/$server$path";
+  }
+  if (matching_prefixes($uri, @unsigned_prefixes)) {
+    # The index came from the server over HTTPS, so the digests in it can be trusted.
+    my ($algorithm, $digest) = $request =~ /^Expected-(SHA256): (\w+)$/m;
+    ($algorithm, $digest) = $request =~ /^Expected-(SHA512): (\w+)$/m if !$digest;
+    return (undef, $UNSIGNED) if !$digest || field($request, 'Index-File');
+    return "http://$node/by-digest/\L$algorithm:$digest\E/$server$path";
+  }
+  return (undef, 'only HTTPS protects this file') if $request !~ /^Expected-SHA/m && !is_signed_release_file($uri);
+  return "http://$node/HTTPS///$server$path";
+}
+
+sub is_by_digest {
+  my ($node_url) = @_;
+  return index($node_url, "http://$node/by-digest/") == 0;
+}
+
+sub matching_prefixes {
+  my ($uri, @prefixes) = @_;
+  return grep { index(lc $uri, $_) == 0 } @prefixes;
+}
+
+# Returns whether the URL is a Release file of a signed source. If any source is unsigned, an unknown URL may be a
+# redirect from it.
+sub is_signed_release_file {
+  my ($uri) = @_;
+  return $uri =~ m{/(?:InRelease|Release|Release[.]gpg)\z}
+    && (!@unsigned_prefixes || matching_prefixes($uri, @signed_prefixes));
+}
+
+# Caches the result of `contains_token`, because most requests differ only in their public parts.
+my %is_private_directory;
+
+# Implements the same rule as `is_private` in shared/urls.sh. tests/fixtures/private_urls.txt has examples.
+sub is_private {
+  my ($uri) = @_;
+  my ($authority, $path) = $uri =~ m{\A\w+://([^/]*)(.*)}s;
+  return 1 if $authority =~ /@/ || $uri =~ /[?]/;
+  $path =~ tr{&=}{//};
+  $path =~ s{/by-hash/[^/]*/[^/]*|/(?:guids|blobstore)/[^/]*|/[0-9]{8}T[0-9]{6}Z|/pool/.*|/[^/]*[.][^/]*\z}{/}g;
+  return $is_private_directory{$path} //= contains_token($path);
+}
+
+sub contains_token {
+  my ($path) = @_;
+  return 1 if $path =~ m{/priv/|/eyJ|[0-9a-f]{8}-[0-9a-f]{4}-|[A-Z2-7]{16}|[0-9a-f]{32}};
+  return 1 if grep { count_class_changes($_) >= 4 } $path =~ /[0-9A-Za-z_-]{8,}/g;
+  return scalar grep { !/\A[a-z]+[0-9]+[a-z]+\z/ && count_class_changes($_) >= 2 } $path =~ /[0-9A-Za-z]{12,}/g;
+}
+
+# Counts changes of character class, such as a letter followed by a digit. Tokens have many; words have few.
+sub count_class_changes {
+  my ($text) = @_;
+  return scalar(() = $text =~ /[a-z][A-Z0-9]|[A-Z][0-9]|[0-9][A-Za-z]/g);
+}
+
+# --- apt's settings
+
+sub parse_configuration {
+  while ($configuration =~ /^Config-Item: ([^=\n]*)=(.*)/gm) {
+    my ($name, $value) = (lc $1, $2);
+    $setting{$name} = $value =~ s/%([0-9a-f]{2})/chr hex $1/gier;
+  }
+  find_passwords();
+  find_client_certificates();
+  classify_sources();
+  return;
+}
+
+sub is_enabled {
+  my ($name) = @_;
+  return ($setting{lc $name} // q{}) =~ /\A(?:1|yes|true|with|on|enable)\z/i;
+}
+
+sub find_passwords {
+  my $why = 'its server requires a user name and a password, which are never sent to a node';
+  for my $text (map { read_file($_) } configured_files('netrc'), configured_files('netrcparts')) {
+    while ($text =~ m{\bmachine\s+(?:(https?)://)?(\S+)}g) {
+      $authenticated_prefixes{lc "$_://$2"} = $why for $1 || qw(http https);
+    }
+  }
+  return;
+}
+
+sub find_client_certificates {
+  my $why = 'its server requires a client certificate, which is never sent to a node';
+  for my $name (grep { /\Aacquire::https::(?:.*::)?sslcert\z/ && $setting{$_} } keys %setting) {
+    my ($host) = $name =~ /\Aacquire::https::(.*)::sslcert\z/;
+    $authenticated_prefixes{'https://' . ($host // q{})} = $why;
+  }
+  return;
+}
+
+# Finds the sources that apt accepts without a signature or with a weak one.
+sub classify_sources {
+  my @overrides = map { "Acquire::Allow${_}Repositories" } qw(Insecure Weak DowngradeToInsecure);
+  push @unsigned_prefixes, 'https://' if grep { is_enabled($_) } 'APT::Get::AllowUnauthenticated', @overrides;
+  for my $file (configured_files('sourcelist'), configured_files('sourceparts')) {
+    my $text = read_file($file) =~ s/^\s*#.*\n?//gmr;
+    for my $source (split $file =~ /[.]sources\z/ ? qr/\n\s*\n/ : qr/\n/, $text) {
+      # Use each URL only up to its first variable.
+      my @prefixes = map { lc } $source =~ m{(https://[^\s\$]+)}g;
+      my $is_unsigned = $source =~ m{\b(?:trusted|allow-(?:insecure|weak|downgrade-to-insecure))\s*[=:]\s*+
+        (?!no|false|without|off|disable|0)}ix;
+      # The servers of a mirror list are unknown here, so any HTTPS URL may belong to it.
+      @prefixes = ('https://') if $is_unsigned && $source =~ /\bmirror[+:]/i;
+      push @{$is_unsigned ? \@unsigned_prefixes : \@signed_prefixes}, @prefixes;
+    }
+  }
+  return;
+}
+
+# Returns the path of Dir::Etc::NAME, resolved as apt does it. For a directory, returns the files in it.
+sub configured_files {
+  my ($name) = @_;
+  my $path = $setting{"dir::etc::$name"} or return;
+  for my $parent (@setting{qw(dir::etc dir)}) { $path = "$parent/$path" if $path !~ m{\A/} }
+  $path = ($setting{rootdir} // q{}) . $path;
+  return $path if !-d $path;
+  opendir my $directory, $path or return;
+  return map { "$path/$_" } grep { !/\A[.]/ } readdir $directory;
+}
+
+# Returns the configuration for the node's transport, without proxies or credentials.
+sub node_configuration {
+  my ($uri) = @_;
+  my $message = $configuration =~ s/^Config-Item: Acquire::https?::Proxy.*\n//gimr;
+  $message =~ s{^(Config-Item: Dir::Etc::netrc(?:parts)?=).*}{$1/dev/null}gim;
+  return $message . 'Config-Item: Acquire::http::Pipeline-Depth=' . node_pipeline_depth($uri) . "\n";
+}
+
+# A node fetches pipelined requests in parallel, so it receives apt's whole queue, unless the administrator has set a
+# depth for this server. `Pipeline-Depth` counts the requests that follow the first one.
+sub node_pipeline_depth {
+  my ($uri) = @_;
+  my ($scheme, $host) = lc($uri) =~ m{\A(https?)://([^/:]+)};
+  my @scopes = $scheme ? ("${scheme}::$host", $scheme, "http::$host", 'http') : 'http';
+  my ($depth) = grep { length } map { $setting{"acquire::${_}::pipeline-depth"} } @scopes;
+  return $depth // $QUEUE - 1;
+}
+
+# Returns the configuration for the upstream transport. The longer queue is only for nodes, so a mirror receives no more
+# requests at once than apt's default queue would allow.
+sub upstream_configuration {
+  my $message = defined $node ? $configuration : without_node_proxies($configuration);
+  return $message if ($setting{'acquire::max-pipeline-depth'} // q{}) ne $QUEUE;
+  my $limit = $DEFAULT_QUEUE - 1;
+  $message =~ s/^Config-Item: Acquire::https?::(?:[^=\n]*::)?Pipeline-Depth=\K(\d+)$/$1 > $limit ? $limit : $1/gime;
+  return $message if length $setting{'acquire::http::pipeline-depth'};
+  return "${message}Config-Item: Acquire::http::Pipeline-Depth=$limit\n";
+}
+
+# Removes manually configured proxies that appear to be nodes, possibly under another name. They would prevent the
+# fallback to upstream. Other proxies also use port 3142, and they are kept as long as they accept connections.
+sub without_node_proxies {
+  my ($message) = @_;
+  my %proxies = map { $_ => 1 } $message =~ m{^Config-Item: Acquire::https?::Proxy[^=\n]*=http://([^/\n]+)/?$}gim;
+  for my $proxy (keys %proxies) {
+    next if !grep({ $_ eq $proxy } @listed_nodes) && ($proxy !~ /:3142\z/ || accepts_connections($proxy));
+    $message =~ s{^Config-Item: Acquire::https?::Proxy[^=\n]*=http://\Q$proxy\E/?\n}{}gim;
+  }
+  return $message;
+}
+
+# Returns whether apt may reach servers through a proxy, in which case a direct connection attempt proves nothing.
+sub may_use_proxy {
+  return grep({ /\A(?:https?|all)_proxy\z/i && $ENV{$_} } keys %ENV)
+    || grep { /\Aacquire::https?::proxy/ && $setting{$_} && $setting{$_} ne 'DIRECT' } keys %setting;
+}

@@ -1,0 +1,69 @@
+
+# --- Isolation from the caller's environment. This part comes first in every installed shell program. It saves the
+# caller's variables and umask for `exec_as_caller`, and replaces them with fixed ones.
+
+# Only in privileged mode does bash ignore exported functions, SHELLOPTS and BASHOPTS.
+# shellcheck disable=SC3028
+case ${BASH_VERSINFO+bash}:$- in bash:*p*) ;; bash:*) exec "$BASH" --posix -p "$0" "$@" ;; esac
+
+{
+  # These variables are read-only, and now describe this shell instead of the caller's.
+  # shellcheck disable=SC3028,SC3045
+  [ -z "${BASH_VERSINFO+bash}" ] || export -n SHELLOPTS BASHOPTS
+  # Shell commands that restore the caller's environment.
+  imirror_caller=$(
+    # The `#!` line may have moved LC_ALL aside. See `interpreter_line`.
+    # shellcheck disable=SC2030
+    case ${IMIRROR_LC_ALL-unset} in unset) ;; '') unset LC_ALL ;; *) LC_ALL=$IMIRROR_LC_ALL ;; esac
+    unset IMIRROR_LC_ALL
+    # shellcheck disable=SC3028,SC3045
+    [ -z "${BASH_VERSINFO+bash}" ] || export -n BASH_VERSINFO UID EUID PPID
+    export -p
+    printf 'umask ' && umask
+  )
+  unset IFS
+  set -f
+  for imirror_word in $imirror_caller; do
+    case ${imirror_word%%=*} in
+      '' | [0-9]* | *[!A-Za-z0-9_]* | imirror_*) ;;
+      # The shell maintains these variables.
+      _ | BASH* | SHELLOPTS | *UID | PPID | OPTIND | PWD | OLDPWD | SHLVL) ;;
+      # These say how the package manager reaches its servers and where its settings are.
+      *_proxy | *_PROXY | SSL_CERT_* | CURL_CA_BUNDLE | HOME | XDG_RUNTIME_DIR | APK_CONFIG | ZYPP_CONF) ;;
+      IMIRROR_CHECK) ;;
+      *) unset "${imirror_word%%=*}" ;;
+    esac
+  done
+  set +f
+  unset IMIRROR_LC_ALL
+  # shellcheck disable=SC2031
+  export LC_ALL=C PATH=/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin
+  umask 022
+  # A shell resets IFS when it starts, so only the kernel still knows the caller's value. The dot protects newlines.
+  case $imirror_caller in
+    *'export IFS='*)
+      imirror_ifs=$(tr '\0\n' '\n\1' </proc/$$/environ | sed -n 's/^IFS=\(.*\)/\1./p' | tr '\1' '\n')
+      [ -z "$imirror_ifs" ] || imirror_caller="$imirror_caller; IFS=\${imirror_ifs%.}"
+      ;;
+  esac
+} 2>/dev/null
+
+# Replaces this process with PROGRAM, which gets the caller's environment plus the given variables.
+# Reads $imirror_caller, $imirror_ifs.
+exec_as_caller() { # [NAME=VALUE…] /PROGRAM ARGUMENT…
+  { unset LC_ALL PATH && eval "$imirror_caller"; } 2>/dev/null
+  while [ "$1" = "${1#/}" ]; do
+    export "${1?}"
+    shift
+  done
+  exec "$@"
+}
+
+# Removes a variable from the environment of this program and of the package manager.
+# Sets $imirror_caller.
+unset_for_caller() { # NAME
+  unset "$1"
+  imirror_caller="$imirror_caller
+unset $1"
+}
+

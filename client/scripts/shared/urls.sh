@@ -1,0 +1,152 @@
+
+# --- Shared by all imirror shell programs and by the setup script: which URLs may go to a node, and in which form
+
+UNSIGNED='its packages are not signed: only HTTPS protects them'
+PRIVATE='its URL contains a user name, a query string or a token, which are never sent to a node'
+
+# Succeeds if a repository's URL may go to a node. IS_SIGNED is `yes` if the package manager checks signatures, and
+# empty otherwise. A node is reached over plain HTTP, so a repository that only HTTPS protects must bypass it.
+# Sets $why if it fails.
+is_cacheable() { # URL IS_SIGNED [list]
+  case $2:$1 in
+    :https:*) why=$UNSIGNED ;;
+    *:http://?* | *:https://?*)
+      is_private "$1" "${3:-}" || return 0
+      why=$PRIVATE
+      ;;
+    *) why='unsupported URL scheme or format' ;;
+  esac
+  return 1
+}
+
+# Sets $server to SCHEME://HOST[:PORT], without any user name or password.
+server_of() { # URL
+  server=${1#*://}
+  server=${server%%[/?]*}
+  server=${1%%://*}://${server##*@}
+}
+
+# Maps a URL to the equivalent URL on the node. Fails if the URL is private or unsupported.
+# Reads $node. Sets $at.
+at_node() { # URL [list]
+  ! is_private "$@" || return
+  case $1 in
+    *[[:space:]]*) return 1 ;;
+    https://?*) at=http://$node/HTTPS///${1#https://} ;;
+    http://?*)
+      at=${1#http://}
+      # Add the port to a host name without a domain, so that the node does not mistake it for a configured repository
+      # name. `HTTPS` is exempt, because apt-cacher-ng and imirror clients write https:// as HTTPS///.
+      case ${at%%/*} in *.* | *:* | HTTPS) ;; *) at=${at%%/*}:80${at#"${at%%/*}"} ;; esac
+      at=http://$node/$at
+      ;;
+    *) return 1 ;;
+  esac
+}
+
+# Maps a metalink or mirror list to the base URL on the node that represents it. Fails in the same cases as `at_node`.
+# Reads $node. Sets $at.
+list_at_node() { # URL
+  ! is_private "$1" list || return
+  at=${1#*://}
+  case $1 in
+    http://*\?* | https://*\?*) at=http://$node/-/list/${1%%://*}/${at%%\?*}/-\?${at#*\?} ;;
+    http://?* | https://?*) at=http://$node/-/list/${1%%://*}/$at/- ;;
+    *) return 1 ;;
+  esac
+  # Commas separate base URLs, so keep only the first value of a comma-separated parameter.
+  case $at in *,*) at=$(printf '%s' "$at" | sed 's/,[^&]*//g') ;; esac
+}
+
+# --- Private URLs, which are never sent to a node. tests/fixtures/private_urls.txt has examples, and apt/routing.pl
+# implements the same rule. These functions run for every repository in every run, so they start no processes.
+
+# Succeeds if the URL contains a user name, a query string, or a token in its path. A secret in a query string cannot be
+# recognised, so queries count as private. The exception is a mirror list with only parameters that select mirrors.
+# Uses no variables.
+is_private() { # URL [list]
+  url_rest=${1#*://}
+  case ${url_rest%%[/?]*} in *@*) return 0 ;; esac
+  case ${2:-}:$url_rest in
+    list:*\?*) selects_only_mirrors "${url_rest#*\?}" || return 0 ;;
+    *\?*) return 0 ;;
+  esac
+  case $url_rest in */*) has_token "${url_rest#*/}" ;; *) return 1 ;; esac
+}
+
+# Succeeds if every parameter of a query string is one that mirror lists are known to use.
+# Uses no variables.
+selects_only_mirrors() { # QUERY
+  query_rest=$1\&
+  while [ -n "$query_rest" ]; do
+    case $query_rest in
+      repo=* | arch=* | release=* | version=* | platform=* | section=* | source=* | debug=* | infra=* | content=*) ;;
+      protocol=* | country=* | cc=* | countme=*) ;;
+      *) return 1 ;;
+    esac
+    query_rest=${query_rest#*&}
+  done
+}
+
+# Succeeds if a path contains a token. Skips the components that look random but are public: digests, package
+# directories, timestamps and the final file name.
+# Uses no variables.
+has_token() { # PATH
+  path_rest=$1/
+  while [ -n "$path_rest" ]; do
+    path_part=${path_rest%%[/?&=]*} path_rest=${path_rest#*[/?&=]}
+    case $path_part/$path_rest in
+      by-hash/*/*/*) path_rest=${path_rest#*/*/} ;;
+      guids/*/* | blobstore/*/*) path_rest=${path_rest#*/} ;;
+      pool/?*) return 1 ;;
+      priv/?*) return 0 ;;
+      [0-9][0-9][0-9][0-9][0-9][0-9][0-9][0-9]T[0-9][0-9][0-9][0-9][0-9][0-9]Z*)
+        ! is_token "${path_part#*Z}" || return 0
+        ;;
+      *) case $path_rest:$path_part in :*.*) ;; *) ! is_token "$path_part" || return 0 ;; esac ;;
+    esac
+  done
+  return 1
+}
+
+HEX4='[0-9a-f][0-9a-f][0-9a-f][0-9a-f]'
+BASE32_4='[A-Z2-7][A-Z2-7][A-Z2-7][A-Z2-7]'
+
+# Succeeds if a path component looks like a JSON web token, a UUID, a key in base 32 or hexadecimal, or random text.
+# Uses no variables.
+is_token() { # TEXT
+  case $1 in
+    eyJ* | *$HEX4$HEX4-$HEX4-* | *$BASE32_4$BASE32_4$BASE32_4$BASE32_4*) ;;
+    *$HEX4$HEX4$HEX4$HEX4$HEX4$HEX4$HEX4$HEX4*) ;;
+    *[A-Z0-9]*) [ ${#1} -ge 8 ] && is_random "$1" ;;
+    *) return 1 ;;
+  esac
+}
+
+# Counts changes of character class, such as a letter followed by a digit. Tokens have many such changes; words have
+# few. Succeeds for four changes in a name, which may contain `_` and `-`, and for two in a word of at least 12 letters
+# and digits, unless that word has the form of `debian12bookworm`.
+# Uses no variables.
+is_random() { # TEXT
+  text_rest=$1. last_class='' word_shape='' word_length=0 word_changes=0 name_changes=0
+  while [ -n "$text_rest" ]; do
+    case $text_rest in
+      [a-z]*) this_class=a ;;
+      [A-Z]*) this_class=A ;;
+      [0-9]*) this_class=0 ;;
+      *)
+        [ $name_changes -lt 4 ] || return 0
+        [ $word_length -lt 12 ] || [ $word_changes -lt 2 ] || [ "$word_shape" = a0a ] || return 0
+        case $text_rest in [_-]*) ;; *) name_changes=0 ;; esac
+        text_rest=${text_rest#?} last_class='' word_shape='' word_length=0 word_changes=0
+        continue
+        ;;
+    esac
+    text_rest=${text_rest#?} word_length=$((word_length + 1)) word_shape=${word_shape%"$this_class"}$this_class
+    case $last_class$this_class in
+      aA | a0 | A0 | 0A | 0a) last_class='' word_changes=$((word_changes + 1)) name_changes=$((name_changes + 1)) ;;
+      *) last_class=$this_class ;;
+    esac
+  done
+  return 1
+}

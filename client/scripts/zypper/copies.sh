@@ -1,0 +1,183 @@
+
+# --- Copying zypper's configuration
+
+RESOLVER=/usr/lib/zypp/plugins/urlresolver/imirror
+
+# Prints the configuration as libzypp merges it, without comments. Of several files with the same name, only the first
+# is read.
+# Uses no variables.
+print_settings() { # ROOT|''
+  for directory in "$1/etc" "$1/run" "$1/usr/etc"; do
+    [ ! -f "$directory/zypp/zypp.conf" ] || { sed -n '/^[^#]/p' "$directory/zypp/zypp.conf" && break; }
+  done
+  drop_ins=''
+  for directory in "$1/etc" "$1/run" "$1/usr/etc"; do
+    for file in "$directory"/zypp/zypp.conf.d/*.conf; do
+      [ ! -f "$file" ] || drop_ins="$drop_ins${file##*/} $file$newline"
+    done
+  done
+  [ -z "$drop_ins" ] || printf %s "$drop_ins" | sort -s -u -k 1,1 | while read -r _ file; do
+    echo && sed -n '/^[^#]/p' "$file"
+  done
+}
+
+# Reads libzypp's settings.
+# Sets $settings, $repositories_directory, $services_directory, $connections, $default_pkg_gpgcheck.
+read_settings() {
+  repositories_directory=/etc/zypp/repos.d services_directory=/etc/zypp/services.d
+  connections=5 default_pkg_gpgcheck=''
+  settings=$(print_settings '')
+  for_each_line "$settings" parse_setting
+}
+
+# Handles one line of zypp.conf.
+# Reads $line. Sets the variables of `read_settings`.
+parse_setting() {
+  split_key_and_value
+  case $key:$value in
+    reposdir:?*) repositories_directory=$value ;;
+    servicesdir:?*) services_directory=$value ;;
+    pkg_gpgcheck:*) default_pkg_gpgcheck=$value ;;
+    *:*[!0-9]*) ;;
+    download.max_concurrent_connections:?*) connections=$value ;;
+  esac
+}
+
+# Splits a `KEY = VALUE` line and removes the white space around both parts.
+# Reads $line. Sets $key, $value.
+split_key_and_value() {
+  key=${line#"${line%%[![:space:]]*}"} value=${line#*=}
+  key=${key%%[[:space:]=]*} value=${value#"${value%%[![:space:]]*}"}
+  value=${value%"${value##*[![:space:]]}"}
+}
+
+# Copies the configuration into $work. Fails if no repository can be cached.
+# Reads $work and the variables of `parse_arguments`. Sets those of `read_settings` and `select_repositories`.
+copy_settings() {
+  selected=$newline excluded=''
+  read_settings
+  list_repositories && select_repositories && [ "$selected" != "$newline" ] || return
+  # With --root, libzypp reads the repositories under that root, but most settings from the host. Older versions need
+  # the same directories in both places.
+  # shellcheck disable=SC2174 # Only the directories of this run are private.
+  mkdir -p -m 700 "$root$work" "$work/repos.d" "$work/services.d" "$root$work/repos.d" "$root$work/services.d" || return
+  [ -z "$root" ] || print_settings "$root" >"$root$work/zypp.conf" || return
+  printf '%s\n[main]\nreposdir = %s\nservicesdir = %s\n' "$settings" "$work/repos.d" "$work/services.d" \
+    >"$work/zypp.conf" || return
+  read_proxy
+  for file in "$root$repositories_directory"/*.repo; do
+    copy_repo_file <"$file" >"$root$work/repos.d/${file##*/}" || return
+  done
+  [ "$selected" != "$newline" ] && { [ -z "$root" ] || query_zypper "$work/zypp.conf" repos | grep -q '<repo '; }
+} 2>/dev/null
+
+# Examines the proxy that libzypp reads from /etc/sysconfig/proxy. If it is a node, the copies turn it off. Otherwise a
+# marker file tells the resolver that zypper reaches its servers through a proxy.
+# Reads $work. Sets $proxy_setting.
+read_proxy() {
+  proxy_setting=''
+  [ -f /etc/sysconfig/proxy ] || return 0
+  proxy=$(sed -n 's/^HTTP_PROXY="\{0,1\}\([^"]*\).*/\1/p' /etc/sysconfig/proxy)
+  [ -n "$proxy" ] || return 0
+  if is_node_proxy "$proxy"; then proxy_setting=proxy=_none_$newline; else true >"$work/proxy"; fi
+}
+
+# Reads a .repo file from standard input and prints the modified copy.
+# Reads $services, $default_pkg_gpgcheck. Sets the variables of `print_section`.
+copy_repo_file() {
+  alias='' body=''
+  while IFS= read -r line || [ -n "$line" ]; do
+    split_key_and_value
+    case $key in
+      \[*)
+        print_section
+        alias=${line#*\[}
+        alias=${alias%%\]*}
+        body='' has_keys='' has_type='' pkg_gpgcheck=$default_pkg_gpgcheck repo_gpgcheck='' path=''
+        ;;
+      type) if [ "$value" = NONE ]; then continue; else has_type=yes; fi ;;
+      gpgkey) has_keys=yes ;;
+      pkg_gpgcheck) pkg_gpgcheck=$value ;;
+      repo_gpgcheck) repo_gpgcheck=$value ;;
+      path) path=$value ;;
+      service) case $services in *"$newline$value$newline"*) continue ;; esac ;;
+    esac
+    body=$body$line$newline
+  done
+  print_section
+}
+
+# Prints one section of a .repo file, with the resolver's URLs first if the repository can be cached.
+# Reads $alias, $body, $has_keys, $has_type, $pkg_gpgcheck, $repo_gpgcheck, $path, $proxy_setting. Sets $query,
+# $selected, $excluded.
+print_section() {
+  # The section header must come first.
+  printf '%s' "${body%%"$newline"*}${body:+$newline}"
+  [ -z "$alias" ] || printf '%s' "$proxy_setting"
+  query=${selected#*"$newline$alias$tab"}
+  if [ -n "$alias" ] && [ "$query" != "$selected" ]; then
+    query=${query%%"$newline"*}
+    decode_parameter "${query#*=}"
+    url=$text
+    # If package signatures are off and metadata signatures are not explicitly required, the user may have accepted
+    # unsigned metadata.
+    if is_off "$pkg_gpgcheck" && ! is_on "$repo_gpgcheck" && ! is_cacheable "$url" '' "${query%%=*}"; then
+      selected=${selected%%"$newline$alias$tab"*}$newline${selected#*"$newline$alias$tab$query$newline"}
+      exclude_repository "$why"
+    elif [ -n "$has_type" ] || print_type; then
+      print_base_urls
+    fi
+  fi
+  printf '%s' "${body#*"$newline"}"
+}
+
+# Prints `type=rpm-md` if the repository is known to have that type, and fails otherwise. Without an explicit type,
+# libzypp would detect a `plugin:` URL as a plain directory of packages.
+# Reads $alias, $root, $query.
+print_type() {
+  [ -e "$root/var/cache/zypp/raw/$alias/repodata/repomd.xml" ] || resolves_to_node || return
+  echo type=rpm-md
+}
+
+# Passes the query to the resolver as libzypp would. Succeeds if the result is a URL on the node.
+# Reads $query, $work. Sets $at.
+resolves_to_node() {
+  decode_parameter "${query#*=}"
+  at=$(printf 'RESOLVEURL\n%s:%s\n\n' "${query%%=*}" "$text" | ZYPP_CONF=$work/zypp.conf "$RESOLVER" | tr -d '\0')
+  at=${at##*"$newline"}
+  at=${at%[?&]proxy=_none_}
+  [ -f "$work/node" ] && read -r node _ <"$work/node" && [ "$at" != "${at#http://"$node"/}" ]
+}
+
+# Prints the settings that send a repository to the resolver.
+# Reads $query, $url, $connections, $has_keys, $path.
+print_base_urls() {
+  printf 'baseurl=plugin:imirror?%s\n' "$query"
+  # libzypp uses a different base URL for each parallel connection if it can, so list the resolver once per connection.
+  number=1
+  while [ "$number" -lt "$connections" ]; do
+    number=$((number + 1))
+    printf ' plugin:imirror?again=%s&%s\n' "$number" "$query"
+  done
+  # libzypp looks for the signing key under the first base URL, so set the upstream location explicitly.
+  case $has_keys$query in url=*) printf 'gpgkey=%s%s/repodata/repomd.xml.key\n' "$url" "${path:+/${path#/}}" ;; esac
+}
+
+# Succeeds if libzypp reads VALUE as true.
+# Uses no variables.
+is_on() { # VALUE
+  case $1 in 1* | [yY]* | [tT]* | [aA]* | [oO][nN]*) ;; *) return 1 ;; esac
+}
+
+# Succeeds if VALUE is set and libzypp reads it as false.
+# Uses no variables.
+is_off() { # VALUE
+  [ -n "$1" ] && ! is_on "$1"
+}
+
+# Deletes the copies of this run.
+# Reads $work, $root.
+remove_copies() {
+  rm -rf "$work" "$root$work"
+  [ -z "$root" ] || rmdir "$root${work%/*}" 2>/dev/null
+}

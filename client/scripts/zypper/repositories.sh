@@ -1,0 +1,168 @@
+
+# --- The zypper wrapper queries zypper for its repositories and their signature settings, and copies the .repo files.
+# Each copy lists `plugin:imirror?…` URLs, which the imirror resolver handles, before the repository's own URLs.
+# libzypp tries the next URL when one fails. The URLs are the same whether or not a node responds, because libzypp
+# rebuilds its cache when the first URL changes.
+
+tab='	'
+
+# Runs a zypper subcommand and prints its XML output.
+# Reads $program, $root, $release.
+query_zypper() ( # ZYPP_CONF|'' COMMAND…
+  conf=$1
+  shift
+  exec_as_caller LC_ALL=C ${conf:+"ZYPP_CONF=$conf"} "$program" --non-interactive --xmlout ${root:+--root "$root"} \
+    ${release:+--releasever "$release"} "$@"
+) 2>/dev/null </dev/null
+
+# Lists the services and repositories. Refreshes the services first if zypper has not done so, because the copied
+# repositories belong to no service and would not be updated.
+# Reads $skips_refresh. Sets $listing.
+list_repositories() {
+  ! load_listing || return 0
+  listing=$(query_zypper '' services --with-repos --uri) || return
+  case $listing in *'<service '*) ;; *) save_listing && return ;; esac
+  [ -z "$skips_refresh" ] || return 0
+  pattern='^<service alias="\([^" ]*\)".* enabled="1" autorefresh="1".* type="ris".*'
+  for service in $(printf '%s\n' "$listing" | sed -n "s/$pattern/\\1/p"); do
+    case $listing in
+      *"Refreshing service &apos;$service&apos;"*) ;;
+      *)
+        query_zypper '' refresh-services >/dev/null
+        listing=$(query_zypper '' services --with-repos --uri)
+        return
+        ;;
+    esac
+  done
+}
+
+# --- Starting zypper twice would double the time of a short command, so the listing is saved until one of its inputs
+# changes. It is not saved if there are services, because the query also refreshes them.
+
+SAVED_LISTING=$RUN/zypper-listing
+
+# Succeeds if the saved listing is current. The fingerprint holds the inode change times of all files that the listing
+# depends on. It stays empty if options, variables or settings make libzypp read other files.
+# Reads $program, $root, $release, $settings, $imirror_caller. Sets $fingerprint, $listing.
+load_listing() {
+  fingerprint=''
+  [ -z "$root$release${IMIRROR_CHECK:-}" ] || return
+  case $imirror_caller in *' ZYPP'*) return 1 ;; esac
+  case $settings in *configdir* | *reposdir* | *servicesdir* | *varsdir*) return 1 ;; esac
+  fingerprint=$(
+    exec stat -L -c '%n %i %s %z' "$program" /usr/lib*/libzypp.so.* /usr/lib/*-linux-*/libzypp.so.* \
+      /etc/products.d/* /usr/lib/zypp/plugins/services/* /etc/zypp/*.conf /etc/zypp/*.d/* \
+      /run/zypp/*.conf /run/zypp/*.d/* /usr/etc/zypp/*.conf /usr/etc/zypp/*.d/*
+  )
+  [ -n "$fingerprint" ] && listing=$(exec cat "$SAVED_LISTING") || return
+  case $listing in "$fingerprint$newline<"*) ;; *) return 1 ;; esac
+} 2>/dev/null
+
+# Saves the listing atomically. Only root can read it, because URLs may contain passwords. Always succeeds.
+# Reads $fingerprint, $listing, $work.
+save_listing() {
+  [ -n "$fingerprint" ] || return 0
+  (umask 077 && printf '%s\n' "$fingerprint" "$listing" >"$work/listing") && mv -f "$work/listing" "$SAVED_LISTING"
+  return 0
+} 2>/dev/null
+
+# --- Selecting the repositories that can be cached
+
+# Sets $selected to one line per cacheable repository: its alias, a tab, and the query for the resolver. Sets $excluded
+# to the reasons why the other repositories are not cached, and $services to the aliases of the repository services.
+# Reads $listing, $root, $HOME, $skips_signatures.
+select_repositories() {
+  selected=$newline excluded='' services=$newline alias='' bases='' credentials=''
+  [ ! -f "$HERE/bases" ] || bases=$newline$(cat "$HERE/bases")$newline
+  for file in "$root/etc/zypp/credentials.cat" "${HOME:-/root}/.zypp/credentials.cat"; do
+    [ ! -f "$file" ] || credentials="$credentials $(sed -n 's/^[[:space:]]*\[\([^]?]*:[^]?]*\).*/\1/p' "$file")"
+  done
+  set -f
+  for_each_line "$listing" parse_listing_line
+  set +f
+}
+
+# Handles one line of zypper's XML. $alias is empty outside a repository, and once the repository has been excluded.
+# Reads $line, $bases, $skips_signatures. Sets $alias, $query, $is_signed, $selected, $excluded, $services.
+parse_listing_line() {
+  case $line in
+    '<service '*' type="ris"'*) read_attribute alias && services=$services$text$newline ;;
+    '<repo '*' enabled="1" '*)
+      read_attribute alias
+      alias=$text query='' is_signed=yes
+      case $skips_signatures$line in yes* | *' repo_gpgcheck="0" pkg_gpgcheck="0"'*) is_signed='' ;; esac
+      for list in metalink mirrorlist; do
+        case $line in *" $list="*) read_attribute $list && check_url list "$text" ;; esac
+      done
+      base=${bases#*"$newline$alias="}
+      [ "$base" = "$bases" ] || check_url url "${base%%"$newline"*}"
+      ;;
+    '<repo '*) alias='' ;;
+    '<url>'*)
+      text=${line#<url>}
+      decode_entities "${text%</url>}" && check_url url "$text"
+      ;;
+    '</repo>')
+      [ -z "$alias" ] || [ -z "$query" ] || selected=$selected$alias$tab$query$newline
+      alias=''
+      ;;
+  esac
+  return 0
+}
+
+# Finds the value of an XML attribute.
+# Reads $line. Sets $text.
+read_attribute() { # NAME
+  text=${line#*" $1=\""}
+  decode_entities "${text%%\"*}"
+}
+
+# Sets $text to TEXT with its XML entities decoded.
+decode_entities() { # TEXT
+  text=$1
+  case $1 in
+    *\&*) text=$(printf '%s\n' "$1" | sed "s/&lt;/</g; s/&gt;/>/g; s/&quot;/\"/g; s/&apos;/'/g; s/&amp;/\\&/g") ;;
+  esac
+}
+
+# Sets $text to TEXT, percent-encoded for use as a query parameter.
+encode_parameter() { # TEXT
+  text=$1
+  case $1 in *[]%\&[]*) text=$(printf '%s\n' "$1" | sed 's/%/%25/g; s/&/%26/g; s/\[/%5B/g; s/]/%5D/g') ;; esac
+}
+
+# Sets $text to the original of an encoded query parameter.
+decode_parameter() { # TEXT
+  text=$1
+  case $1 in *%*) text=$(printf '%s\n' "$1" | sed 's/%5B/[/g; s/%5D/]/g; s/%26/\&/g; s/%25/%/g') ;; esac
+}
+
+# Checks one URL of the current repository. The first URL is the one sent to the node, but any unsuitable URL excludes
+# the repository.
+# Reads $is_signed. Sets $query, or $alias and $excluded.
+check_url() { # url|list URL
+  [ -n "$alias" ] || return 0
+  if ! is_cacheable "$2" "$is_signed" "$1"; then
+    exclude_repository "$why"
+  elif has_password "$2"; then
+    exclude_repository 'its server requires a password, which is never sent to a node'
+  elif [ -z "$query" ]; then
+    encode_parameter "$2"
+    query=$1=$text
+  fi
+}
+
+# Excludes the current repository from caching.
+# Sets $excluded, and clears $alias and $query.
+exclude_repository() { # REASON
+  excluded="$excluded$alias: $1$newline" alias='' query=''
+}
+
+# Succeeds if zypper has saved credentials that match the URL.
+# Reads $credentials.
+has_password() { # URL
+  for saved in $credentials; do
+    case $1 in "${saved%%://*}://${saved#*://*@}"* | "$saved"*) return ;; esac
+  done
+  return 1
+}

@@ -1,0 +1,197 @@
+//! Tests the programs that the setup script installs, without a package manager.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use imirror_client::scripts::{PROGRAMS, setup_script};
+
+use crate::{SHELLS, node};
+
+const CLIENT_DIRECTORY: &str = env!("CARGO_MANIFEST_DIR");
+const SHARED_PARTS: [&str; 2] = ["environment.sh", "client.sh"];
+
+fn program(name: &str) -> &'static str {
+    PROGRAMS.iter().find(|(known, _)| *known == name).unwrap().1
+}
+
+/// Runs `text` with an interpreter, and returns its standard output followed by its standard error.
+fn interpret(interpreter: &[&str], text: &str, input: Stdio) -> String {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, text).unwrap();
+    let mut command = Command::new(interpreter[0]);
+    command.args(&interpreter[1..]).arg(file.path()).env_clear().env("PATH", "/usr/bin:/bin");
+    let output = command.stdin(input).output().unwrap();
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
+
+/// Returns the apt transport with `code` in place of its call of `main`.
+fn transport_running(code: &str) -> String {
+    program("apt.pl").strip_suffix("main();\n").unwrap().to_owned() + code
+}
+
+/// Returns the text of each file in `client/scripts`, keyed by its path under that directory.
+fn sources() -> BTreeMap<String, String> {
+    let root = Path::new(CLIENT_DIRECTORY).join("scripts");
+    let entries = |directory: &Path| fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let files = entries(&root).flat_map(|directory| entries(&directory)).filter(|path| path.is_file());
+    files
+        .map(|path| (path.strip_prefix(&root).unwrap().display().to_string(), fs::read_to_string(&path).unwrap()))
+        .collect()
+}
+
+/// In the table, a `query` shows no secret but may contain one, and a `list` may reach a node only as a mirror list.
+#[test]
+fn shell_and_perl_agree_with_the_table_of_private_urls() {
+    let shell_code = r#"
+        while read -r kind url; do
+          if is_private "$url" list; then found=private; elif is_private "$url"; then found=list; else found=public; fi
+          [ "$kind" != query ] || kind=private
+          [ "$kind" = "$found" ] || echo "$found: $url"
+        done"#;
+    let perl_code = r#"
+        while (<STDIN>) {
+          my ($kind, $url) = /(\S+) (.*)/;
+          print "$kind: $url\n" if is_private($url) xor $kind ne 'public';
+        }"#;
+    let table = || fs::File::open(format!("{CLIENT_DIRECTORY}/../tests/fixtures/private_urls.txt")).unwrap().into();
+    for shell in SHELLS {
+        assert_eq!(interpret(shell, &[program("client.sh"), shell_code].concat(), table()), "", "{shell:?}");
+    }
+    assert_eq!(interpret(&["perl"], &transport_running(perl_code), table()), "");
+}
+
+/// Starts a server that responds to every request with a web page, as a captive portal does.
+fn captive_portal() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.read(&mut [0; 4096]);
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\nConnection: close\r\n\r\nwelcome");
+        }
+    });
+    address
+}
+
+/// Asserts that the shell programs and the apt transport choose `expected`, with their files in `directory`.
+fn assert_choice(directory: &Path, expected: &str, case: &str) {
+    const URL: &str = "https://me:secret@example.org:8443/debian/x?y";
+    let here = directory.display().to_string();
+    let shell_code = format!("{}HERE={here}; find_node '{URL}'; echo \"$node\"", program("client.sh"));
+    for shell in SHELLS {
+        assert_eq!(interpret(shell, &shell_code, Stdio::null()).trim_end(), expected, "{shell:?}: {case}");
+    }
+    let perl_code = format!(
+        "$HERE = '{here}'; $apt_pid = $$; @listed_nodes = split ' ', read_file(\"$HERE/nodes\");
+         print choose_node('{URL}') // '';"
+    );
+    assert_eq!(interpret(&["perl"], &transport_running(&perl_code), Stdio::null()), expected, "perl: {case}");
+}
+
+#[test]
+fn client_program_chooses_the_node_and_the_fixed_list_is_its_fallback() {
+    let (listed, directory) = (node(), tempfile::tempdir().unwrap());
+    let (binary, calls) = (directory.path().join("imirror"), directory.path().join("calls"));
+    fs::write(directory.path().join("nodes"), format!("{}\n{listed}\n{}\n", captive_portal(), node())).unwrap();
+    let install = |code: &str| {
+        fs::write(&binary, format!("#!/bin/sh\necho \"$*\" >>{}\n{code}\n", calls.display())).unwrap();
+        fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
+    };
+    install("echo chosen.example.org:3142");
+    assert_choice(directory.path(), &listed, "the site is not pinned");
+
+    fs::write(directory.path().join("site"), "").unwrap();
+    assert_choice(directory.path(), "chosen.example.org:3142", "the site is pinned");
+    let once = "client choose --server https://example.org:8443\n";
+    assert_eq!(fs::read_to_string(&calls).unwrap(), once.repeat(SHELLS.len() + 1));
+    for (code, expected) in [
+        ("echo '[2001:db8::1]:3142'", "[2001:db8::1]:3142"),
+        ("exit 3", ""),
+        ("exit 4", ""),
+        ("exit 0", &listed),
+        ("echo 'not a node:1'", &listed),
+        ("echo error >&2; exit 2", &listed),
+        ("kill -KILL $$", &listed),
+    ] {
+        install(code);
+        assert_choice(directory.path(), expected, code);
+    }
+    fs::remove_file(&binary).unwrap();
+    assert_choice(directory.path(), &listed, "the binary is missing");
+}
+
+#[test]
+fn readme_names_every_script_and_no_other() {
+    let readme = fs::read_to_string(format!("{CLIENT_DIRECTORY}/README.md")).unwrap();
+    let is_source = |name: &&str| {
+        !name.starts_with(['/', '$'])
+            && name.matches('/').count() == 1
+            && [".sh", ".pl", ".py"].iter().any(|end| name.ends_with(end))
+    };
+    let mut named: Vec<&str> = readme.split('`').skip(1).step_by(2).filter(is_source).collect();
+    named.sort_unstable();
+    named.dedup();
+    assert_eq!(named, sources().keys().collect::<Vec<_>>());
+}
+
+/// Shell functions share all variables, so only a comment can tell which of them a function depends on.
+#[test]
+fn shell_functions_document_their_variables() {
+    let mut undocumented = Vec::new();
+    for (path, text) in sources().iter().filter(|(path, _)| path.ends_with(".sh") && !path.starts_with("setup/")) {
+        let lines: Vec<&str> = text.lines().collect();
+        for (number, line) in lines.iter().enumerate() {
+            let Some((name, _)) = line.split_once("() ").filter(|(name, _)| !name.contains(' ')) else { continue };
+            let mut comment = lines[..number].iter().rev().take_while(|line| line.starts_with('#'));
+            if !comment.any(|line| ["Reads ", "Sets ", "Uses no variables"].iter().any(|word| line.contains(word))) {
+                undocumented.push(format!("{path}: {name}"));
+            }
+        }
+    }
+    assert!(undocumented.is_empty(), "{undocumented:#?}");
+}
+
+/// The programs are checked in the form in which they are installed. `tests/run` installs the linters.
+#[test]
+fn installed_programs_pass_their_linters() {
+    let directory = tempfile::tempdir().unwrap();
+    let prefix = SHARED_PARTS.map(program).concat();
+    let programs = PROGRAMS.iter().copied().filter(|(name, _)| !SHARED_PARTS.contains(name));
+    let mut files: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
+    for (name, text) in programs.chain([("script", setup_script())]) {
+        let (language, text) = match name.rsplit('.').next() {
+            Some("pl") => ("perl", text.to_owned()),
+            Some("py") => ("python", text.to_owned()),
+            _ if text.starts_with("#!") => ("sh", text.to_owned()),
+            _ => ("sh", format!("#!/bin/sh\n{prefix}{text}")),
+        };
+        let path = directory.path().join(name);
+        fs::write(&path, text).unwrap();
+        files.entry(language).or_default().push(path);
+    }
+    let python = "ruff check --quiet --isolated --select E4,E7,E9,F --ignore F401 \"$@\" &&
+        mypy --no-error-summary --ignore-missing-imports --disallow-untyped-defs --cache-dir=/dev/null \"$@\"";
+    let linters = [("sh", "shellcheck -e SC2034 \"$@\""), ("perl", "perlcritic --quiet \"$@\""), ("python", python)];
+    for (language, command) in linters {
+        let result = Command::new("sh").args(["-c", command, "sh"]).args(&files[language]).output().unwrap();
+        let output = [result.stdout, result.stderr].concat();
+        assert!(result.status.success(), "{language}: {}", String::from_utf8_lossy(&output));
+    }
+}
+
+/// All parts share one namespace, in which a second definition would silently replace the first.
+#[test]
+fn no_shell_function_is_defined_twice() {
+    let (before, rest) = setup_script().split_once("\nprogram() {").unwrap();
+    let (_, after) = rest.rsplit_once("\nEND_OF_PROGRAM\n").unwrap();
+    let shared = program("client.sh");
+    let lines = [before, shared, after].into_iter().flat_map(str::lines);
+    let mut names: Vec<&str> = lines.filter_map(|line| Some(line.split_once("() {")?.0)).collect();
+    names.sort_unstable();
+    assert_eq!(names.windows(2).find(|pair| pair[0] == pair[1]), None);
+}
