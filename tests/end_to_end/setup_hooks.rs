@@ -192,7 +192,9 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
             count(PACKAGE, false) - before
         };
         client.sh(&format!("curl -fsS -o /setup.sh http://{}/-/setup.sh", node.address()));
-        // REAL NODE
+        let report = set_up(&node.address());
+        assert!(report.contains("Partly cached: ["), "{report}");
+        assert_eq!((direct_downloads("a real node"), count(PACKAGE, true)), (0, 1), "{system:?}");
 
         let fake_node = Origin::start();
         fake_node.put("/-/proxy.pac", Page::new(b"FindProxyForURL".to_vec()));
