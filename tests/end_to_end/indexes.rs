@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use imirror_tests::http::Response;
+use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::node::{Node, flip_byte, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::tls::Authority;
@@ -37,10 +38,11 @@ pub(super) fn build_wheel(name: &str) -> (Vec<u8>, String) {
     (std::fs::read(target).unwrap(), String::from_utf8(made.stdout).unwrap())
 }
 
-/// Installs the module with pip from an index served by the node. On failure, returns pip's output.
-fn pip_install(node: &Node, index: &str, name: &str) -> Result<(), String> {
+/// Installs the module with pip from an index served by the node or local proxy at `cache`. On failure, returns pip's
+/// output.
+fn pip_install(cache: &str, index: &str, name: &str) -> Result<(), String> {
     let dir = TempDir::new().unwrap();
-    let index = format!("http://{}/HTTPS///{index}", node.address());
+    let index = format!("http://{cache}/HTTPS///{index}");
     let mut pip = Command::new("python3");
     pip.args(["-m", "pip", "install", "--no-cache-dir", "--disable-pip-version-check", "--retries", "0"]);
     pip.args(["--no-deps", "--index-url", &index, "--target"]).arg(dir.path()).arg(name);
@@ -51,7 +53,8 @@ fn pip_install(node: &Node, index: &str, name: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn start_origin_and_node() -> (Origin, Node, TempDir) {
+/// Starts an HTTPS origin and a node that trusts it. The directory contains `ca.pem`.
+pub(super) fn start_origin_and_node() -> (Origin, Node, TempDir) {
     let (authority, dir) = (Authority::default(), TempDir::new().unwrap());
     let bundle = dir.path().join("ca.pem");
     std::fs::write(&bundle, authority.pem()).unwrap();
@@ -73,13 +76,13 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
     origin.put("/simple/lab/", page.with_header("Content-Type: text/html"));
     let index = format!("{}/simple/", origin.address());
     for _ in 0..2 {
-        assert_eq!(pip_install(&node, &index, "lab"), Ok(()));
+        assert_eq!(pip_install(&node.address(), &index, "lab"), Ok(()));
     }
     assert_eq!(origin.sent(&file), bytes.len(), "two clients, one download");
     assert_eq!(origin.requests("/simple/lab/").len(), 2, "the index is revalidated each time");
     // While the index is down, both the page and the file come from the cache.
     origin.set_down(true);
-    assert_eq!(pip_install(&node, &index, "lab"), Ok(()));
+    assert_eq!(pip_install(&node.address(), &index, "lab"), Ok(()));
     origin.set_down(false);
 
     // A browser gets the page unchanged.
@@ -96,6 +99,26 @@ fn pip_gets_an_index_and_its_files_from_the_node() {
 }
 
 #[test]
+fn pip_installs_through_the_local_proxy_with_and_without_the_node() {
+    let (origin, mut node, dir) = start_origin_and_node();
+    let proxy = LocalProxy::start(&node, &dir.path().join("ca.pem"));
+    let (bytes, place) = build_wheel("lab");
+    let name = "lab-1.0-py3-none-any.whl";
+    let file = format!("/packages/{place}/{name}");
+    origin.put(&file, Page::new(bytes.clone()));
+    let listed = serde_json::json!({"filename": name, "url": origin.url(&file), "hashes": {"sha256": sha256(&bytes)}});
+    let page = serde_json::json!({"meta": {"api-version": "1.0"}, "name": "lab", "files": [listed]}).to_string();
+    origin.put(PAGE, Page::new(page.clone().into()).with_header("Content-Type: application/vnd.pypi.simple.v1+json"));
+    let install = || pip_install(proxy.address(), &format!("{}/simple/", origin.address()), "lab");
+    assert_eq!([install(), install()], [Ok(()), Ok(())]);
+    assert_eq!([origin.sent(&file), origin.sent(PAGE)], [bytes.len(), page.len()], "{}", proxy.log());
+    assert_eq!(origin.requests(PAGE).len(), 2, "the page is revalidated");
+    node.stop();
+    assert_eq!(install(), Ok(()));
+    assert!(proxy.log().contains(&node.address()), "the log names the node that failed: {}", proxy.log());
+}
+
+#[test]
 fn other_index_provides_digests_on_its_page() {
     let (origin, node, _dir) = start_origin_and_node();
     let (bytes, _) = build_wheel("lab");
@@ -109,12 +132,12 @@ fn other_index_provides_digests_on_its_page() {
     let wrong = [&bytes[..bytes.len() - 1], b"x"].concat();
     with(&format!("#sha256={}", sha256(&bytes)));
     origin.put(&file, Page::new(wrong));
-    let refused = pip_install(&node, &index, "lab").unwrap_err();
+    let refused = pip_install(&node.address(), &index, "lab").unwrap_err();
     assert!(!refused.is_empty());
     origin.put(&file, Page::new(bytes.clone()));
     for fragment in [&*format!("#sha256={}", sha256(&bytes)), ""] {
         with(fragment);
-        assert_eq!(pip_install(&node, &index, "lab"), Ok(()), "{fragment}");
+        assert_eq!(pip_install(&node.address(), &index, "lab"), Ok(()), "{fragment}");
     }
     assert_eq!(
         origin.requests(&file).iter().filter(|seen| seen.sent == bytes.len()).count(),

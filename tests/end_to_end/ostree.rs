@@ -5,11 +5,13 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use imirror_tests::content;
+use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::node::Node;
 use imirror_tests::origin::{Origin, Page};
 use tempfile::TempDir;
 
 use crate::clients::{find_files, run_command};
+use crate::indexes::start_origin_and_node;
 
 /// An origin, a node and a scratch directory.
 struct Fixture {
@@ -53,11 +55,19 @@ impl Fixture {
 
     /// Creates a client repository that tries the node first and then the origin.
     fn client(&self, name: &str) -> PathBuf {
+        self.client_of(name, &self.at_node())
+    }
+
+    /// Creates a client repository that tries `mirror` first and then the origin.
+    fn client_of(&self, name: &str, mirror: &str) -> PathBuf {
         let repo = self.path(name);
         run_command(Command::new("ostree").args(["init", "--mode=bare-user"]).arg(repo_option(&repo)));
         let list = self.path("mirrors");
-        std::fs::write(&list, format!("{}\n{}\n", self.at_node(), self.origin.url("/"))).unwrap();
+        std::fs::write(&list, format!("{mirror}\n{}\n", self.origin.url("/"))).unwrap();
         let options = [format!("--contenturl=mirrorlist=file://{}", list.display()), "--no-gpg-verify".into()];
+        let authority = self.path("ca.pem");
+        let options =
+            options.into_iter().chain(authority.exists().then(|| format!("--set=tls-ca-path={}", authority.display())));
         let mut add = Command::new("ostree");
         run_command(
             add.args(["remote", "add"]).arg(repo_option(&repo)).args(options).args(["lab", &self.origin.url("/")]),
@@ -96,6 +106,36 @@ fn ostree_objects_are_downloaded_once_for_all_clients() {
         assert!(sent <= bytes.len(), "{path}: {sent} bytes for {}", bytes.len());
     }
     assert!(!world.node.objects().is_empty());
+}
+
+#[test]
+fn objects_and_deltas_come_through_the_local_proxy_once() {
+    let (origin, node, dir) = start_origin_and_node();
+    let mut world = Fixture { origin, node, dir };
+    let proxy = LocalProxy::start(&world.node, &world.path("ca.pem"));
+    let mirror = format!("http://{}/HTTPS///{}", proxy.address(), world.origin.address());
+    let pull_into = |repo: &Path| {
+        let pulled = pull(repo);
+        assert!(pulled.status.success(), "{pulled:?}\n{}", proxy.log());
+    };
+    let clients = ["one", "other", "late"].map(|name| world.client_of(name, &mirror));
+    world.commit(1);
+    clients[..2].iter().for_each(|repo| pull_into(repo));
+    let objects = world.files(".filez");
+
+    world.commit(2);
+    let server = world.path("server");
+    run_command(Command::new("ostree").args(["static-delta", "generate", "test"]).arg(repo_option(&server)));
+    run_command(Command::new("ostree").args(["summary", "-u"]).arg(repo_option(&server)));
+    world.origin.put_tree(&server);
+    clients[..2].iter().for_each(|repo| pull_into(repo));
+    let parts: Vec<_> = world.files("0").into_iter().filter(|(path, _)| path.ends_with("/0")).collect();
+    assert_eq!(parts.len(), 1);
+    for (path, bytes) in [objects, parts].concat() {
+        assert_eq!(world.origin.sent(&path), bytes.len(), "{path}: {}", proxy.log());
+    }
+    world.node.stop();
+    pull_into(&clients[2]);
 }
 
 #[test]

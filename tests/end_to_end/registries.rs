@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use imirror_tests::http::{Connection, Response};
+use imirror_tests::local_proxy::LocalProxy;
 use imirror_tests::netns::with_loopback_only;
 use imirror_tests::node::{Node, flip_byte, free_port};
 use imirror_tests::registry::{Misbehaviour, Registry};
@@ -356,7 +357,7 @@ fn podman(storage: &Path, etc: &Path, image: &str) -> Output {
 }
 
 #[test]
-fn podman_pulls_through_the_node_and_falls_back_to_upstream() {
+fn podman_pulls_through_the_node_or_the_local_proxy_and_falls_back_to_upstream() {
     with_loopback_only(|| {
         let world = Fixture::new();
         let etc = world.dir.path();
@@ -376,23 +377,31 @@ fn podman_pulls_through_the_node_and_falls_back_to_upstream() {
         assert!(Command::new("sh").args(["-c", mount]).arg(&hosts).status().unwrap().success());
         let mut node = world.trusting(Node::new(free_port(), &["127.0.0.1"], ""));
         node.run();
-        let mirror = format!(
-            "[[registry]]\nlocation = \"{REGISTRY}\"\n[[registry.mirror]]\nlocation = \"{}/{REGISTRY}\"\ninsecure = true\n",
-            node.address()
-        );
-        std::fs::write(etc.join("registries.conf"), mirror).unwrap();
+        let proxy = LocalProxy::start(&node, &etc.join("ca.pem"));
+        let use_mirror = |address: &str| {
+            let mirror = format!("[[registry.mirror]]\nlocation = \"{address}/{REGISTRY}\"\ninsecure = true\n");
+            let settings = format!("[[registry]]\nlocation = \"{REGISTRY}\"\n{mirror}");
+            std::fs::write(etc.join("registries.conf"), settings).unwrap();
+        };
 
         let pull = |image: &str| {
             let storage = TempDir::new().unwrap();
             let pulled = podman(storage.path(), etc, &format!("{REGISTRY}/{image}"));
             assert!(pulled.status.success(), "{image}: {}", String::from_utf8_lossy(&pulled.stderr));
         };
-        (0..2).for_each(|_| pull("lab/a:1"));
-        assert_eq!(registry.sent(&digest), layer.len(), "two clients, one download");
+        let mirrors = [node.address(), proxy.address().to_owned()];
+        let pull_from_each = |image: &str| {
+            for mirror in &mirrors {
+                use_mirror(mirror);
+                pull(image);
+            }
+        };
+        pull_from_each("lab/a:1");
+        assert_eq!(registry.sent(&digest), layer.len(), "two clients, one download: {}", proxy.log());
         registry.set_down(true);
-        pull(&format!("lab/a@{manifest}"));
+        pull_from_each(&format!("lab/a@{manifest}"));
         registry.set_down(false);
         node.stop();
-        pull("lab/a:1");
+        pull_from_each("lab/a:1");
     });
 }
