@@ -32,8 +32,8 @@ impl SiteKeys {
         Ok(Self { current: SigningKey::from_seed(&token.site_key_seed())?, former: Vec::new() })
     }
 
-    /// Loads the former keys from `state_dir`, and saves the key of `token` there. The key is saved while it is current,
-    /// because the token can also change in the configuration or the environment.
+    /// Loads the former keys from `state_dir`, and saves the key of `token` there. The key is saved while it is
+    /// current, because the token can also change in the configuration or the environment.
     ///
     /// # Errors
     ///
