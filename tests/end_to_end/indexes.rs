@@ -108,11 +108,14 @@ fn pip_installs_through_the_local_proxy_with_and_without_the_node() {
     origin.put(&file, Page::new(bytes.clone()));
     let listed = serde_json::json!({"filename": name, "url": origin.url(&file), "hashes": {"sha256": sha256(&bytes)}});
     let page = serde_json::json!({"meta": {"api-version": "1.0"}, "name": "lab", "files": [listed]}).to_string();
-    origin.put(PAGE, Page::new(page.clone().into()).with_header("Content-Type: application/vnd.pypi.simple.v1+json"));
+    origin.put(
+        PAGE_PATH,
+        Page::new(page.clone().into()).with_header("Content-Type: application/vnd.pypi.simple.v1+json"),
+    );
     let install = || pip_install(proxy.address(), &format!("{}/simple/", origin.address()), "lab");
     assert_eq!([install(), install()], [Ok(()), Ok(())]);
-    assert_eq!([origin.sent(&file), origin.sent(PAGE)], [bytes.len(), page.len()], "{}", proxy.log());
-    assert_eq!(origin.requests(PAGE).len(), 2, "the page is revalidated");
+    assert_eq!([origin.sent(&file), origin.sent(PAGE_PATH)], [bytes.len(), page.len()], "{}", proxy.log());
+    assert_eq!(origin.requests(PAGE_PATH).len(), 2, "the page is revalidated");
     node.stop();
     assert_eq!(install(), Ok(()));
     assert!(proxy.log().contains(&node.address()), "the log names the node that failed: {}", proxy.log());
