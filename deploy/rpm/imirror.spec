@@ -52,6 +52,8 @@ fi
 
 %preun
 if [ "$1" -eq 0 ] && [ -x /usr/bin/systemctl ]; then
+    # Otherwise the other nodes would list this one as stopped. The command fails if the node is not running.
+    imirror nodes remove --self >/dev/null 2>&1 || :
     systemctl --no-reload disable imirror.socket imirror.service || :
     [ ! -d /run/systemd/system ] || systemctl stop imirror.socket imirror.service || :
 fi

@@ -53,6 +53,7 @@ mod shared_cache;
 mod shared_digest;
 mod signatures;
 mod site;
+mod site_views;
 mod slow_links;
 mod snapshots;
 mod soak;

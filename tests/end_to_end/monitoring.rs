@@ -93,7 +93,7 @@ fn token_in_a_url_is_redacted_everywhere() {
         ("status --json", node.status().to_string()),
         ("lookup", said(&["lookup", &origin.url(&format!("{base}/pool/a_1_all.deb"))])),
         ("metrics", page("/-/metrics")),
-        ("page", page("/-/")),
+        ("pages", ["/-/", "/-/activity", "/-/files", "/-/repositories"].map(page).concat()),
         ("access.log", std::fs::read_to_string(&access_log).unwrap()),
     ] {
         assert!(text.contains("/***/deb"), "{place}: {text}");

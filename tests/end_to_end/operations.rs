@@ -220,7 +220,7 @@ fn output_of(node: &Node, line: &[&str]) -> String {
 }
 
 #[test]
-fn failed_node_is_reported_missing_but_a_departed_node_is_not() {
+fn failed_node_is_reported_missing_and_a_stopped_node_as_stopped() {
     let origin = Origin::start();
     let mut nodes = start_site(3, &origin);
     nodes[1].stop();
@@ -232,15 +232,11 @@ fn failed_node_is_reported_missing_but_a_departed_node_is_not() {
     nodes[0].wait_for(|| names(&nodes[0]) == ["lab3"]);
     let shown = output_of(&nodes[0], &["nodes"]);
     let line = shown.lines().find(|line| line.starts_with("lab3")).expect("the dead node is listed");
-    assert!(line.contains("gone for") && !shown.contains("lab2"), "{shown}");
-    assert!(
-        output_of(&nodes[0], &["status"]).contains("GONE        lab3 for"),
-        "{}",
-        output_of(&nodes[0], &["status"])
-    );
+    assert!(line.contains("missing for") && shown.contains("stopped"), "{shown}");
+    assert!(output_of(&nodes[0], &["status"]).contains("lab3 missing for"), "{}", output_of(&nodes[0], &["status"]));
     let examined = String::from_utf8(nodes[0].doctor().stdout).unwrap();
     assert!(examined.contains("warn  node            lab3 has been missing"), "{examined}");
-    assert!(!examined.contains("lab2"), "{examined}");
+    assert!(examined.contains("warn  node            lab2 stopped"), "{examined}");
 }
 
 #[test]
@@ -271,7 +267,7 @@ fn client_list_shows_the_setting_that_permits_a_refused_client() {
     origin.put("/p_1.deb", Page::new(content(1, 2048)));
     (0..2).for_each(|_| assert_eq!(node.get(&origin.url("/p_1.deb")).status, 200));
     node.wait_for(|| output_of(&node, &["clients"]).contains("2         4.0 KiB   2.0 KiB  lab1"));
-    assert!(output_of(&node, &["clients"]).contains("127.0.0.1  0 s ago"), "{}", output_of(&node, &["clients"]));
+    node.wait_for(|| output_of(&node, &["clients"]).contains("127.0.0.1  localhost"));
     // The client is still listed after a restart with a configuration that no longer permits it.
     node.stop();
     let config = node.dir().join("imirror.toml");

@@ -87,7 +87,7 @@ fn any_node_shows_the_activity_of_its_peers() {
     let page = || String::from_utf8(own("/-/")).unwrap();
     site[0].wait_for(|| page().contains("linux-image-6.12_amd64.deb"));
     let shown = page();
-    for part in [">To</th>", "lab2</td>", "lost_1_amd64.deb", "<small>at lab2</small>", "of 4 requests today"] {
+    for part in [">To</th>", "lab2</td>", "lost_1_amd64.deb", "<small>at lab2</small>", "Requests today"] {
         assert!(shown.contains(part), "{part}: {shown}");
     }
     let told = || {
@@ -125,23 +125,9 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
     assert!(browser.text("#downloads").contains("linux-image-6.12_amd64.deb"));
     assert!(browser.text("#errors").contains("lost_1_amd64.deb"));
-    assert!(browser.text("#nodes").contains("this node"));
-    assert!(browser.text("#repositories").contains("fedora"));
-    browser.wait_for("document.querySelector('#plot canvas')");
     browser.wait_for("document.querySelector('#figures').innerText.includes('75 %')");
-    for scheme in ["light", "dark"] {
-        for (width, height, form) in [(1200, 900, "wide"), (390, 844, "phone")] {
-            browser.set_colour_scheme(scheme);
-            browser.set_window_size(width, height);
-            // A phone zooms out if content is wider than the screen, and zooms back in one frame after the plot has
-            // shrunk.
-            browser.wait_for(&format!("innerWidth === {width}"));
-            assert_eq!(browser.eval("document.documentElement.scrollWidth"), width);
-            assert_eq!(browser.eval(LOW_CONTRAST_SCRIPT), serde_json::json!([]), "{scheme} {form}");
-            assert_eq!(browser.eval(MISSING_LABELS_SCRIPT), serde_json::json!([]));
-            browser.screenshot(&format!("overview-{scheme}-{form}"));
-        }
-    }
+    assert!(browser.text("#state").contains("Healthy") && browser.text("#map").contains("lab1"));
+    check_appearance(&mut browser, "overview");
     let dark = browser.eval("getComputedStyle(document.body).backgroundColor");
     browser.set_colour_scheme("light");
     assert_ne!(browser.eval("getComputedStyle(document.body).backgroundColor"), dark);
@@ -149,7 +135,9 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     origin.release();
     assert_eq!(download.read(4_500_000).len(), 4_500_000);
     browser.wait_for("document.querySelector('#downloads').hidden");
-    browser.wait_for("/Objects on this node\\n2\\n/.test(document.querySelector('#figures').innerText)");
+    browser.wait_for("document.querySelector('#figures').innerText.includes('2 objects')");
+    browser.open(&format!("{url}activity"));
+    browser.wait_for("document.querySelector('#plot canvas')");
     for span in ["days", "month", "hour"] {
         let drawn = "document.querySelector('#plot canvas')";
         browser.eval(&format!("window.before = {drawn}; document.querySelector('[data-span={span}]').click()"));
@@ -167,6 +155,8 @@ fn web_ui_updates_live_and_contacts_only_its_node() {
     let elsewhere: Vec<String> = browser.requests().into_iter().filter(|url| !url.starts_with(&own)).collect();
     assert_eq!(elsewhere, Vec::<String>::new());
     assert!(browser.requests().len() >= 6);
+    browser.open(&url);
+    browser.wait_for("document.querySelector('#live').textContent === 'Live'");
     // The page reports a lost connection and reconnects when the node is back.
     node.stop();
     browser.wait_for("document.querySelector('#live').textContent.startsWith('Disconnected')");
@@ -184,14 +174,15 @@ fn tables_are_rendered_without_javascript() {
     browser.open(&format!("http://{}/-/", node.address()));
     for (part, text) in [
         ("#downloads", "linux-image-6.12_amd64.deb"),
-        ("#nodes", "alive"),
+        ("#state", "Healthy"),
+        ("#map", "lab1"),
         ("#errors", "lost_1_amd64.deb"),
         ("#figures", "Saved today"),
         ("noscript", "Reload"),
     ] {
         assert!(browser.text(part).contains(text), "{part}: {}", browser.text(part));
     }
-    assert_eq!(browser.eval("document.querySelector('#chart').hidden"), true);
+    assert_eq!(browser.eval("document.querySelectorAll('.days rect.saved').length"), 30);
     browser.screenshot("overview-without-scripts");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }
@@ -210,19 +201,14 @@ fn any_node_shows_the_whole_site() {
     }
     let mut browser = Browser::start();
     for node in &nodes {
-        browser.open(&format!("http://{}/-/", node.address()));
+        browser.open(&format!("http://{}/-/site", node.address()));
         browser.wait_for("document.querySelectorAll('#nodes tbody .alive').length === 3");
-        browser.wait_for("/Cached in the site\\n.*\\n[1-9]\\d* objects on 3 nodes/.test(document.querySelector('#figures').innerText)");
         let others = browser.eval("[...document.querySelectorAll('#nodes a')].map((link) => link.href).sort()");
         let mut expected: Vec<String> = nodes.iter().map(|node| format!("http://{}/-/", node.address())).collect();
         expected.retain(|url| !url.contains(&node.address()));
         expected.sort();
         assert_eq!(others, serde_json::json!(expected));
     }
-    browser.open(&format!("http://{}/-/", nodes[0].address()));
-    browser
-        .wait_for("document.querySelector('#live').textContent === 'Live' && document.querySelector('#plot canvas')");
-    browser.screenshot("site");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }
 
@@ -262,6 +248,9 @@ fn web_ui_responses_have_strict_security_headers() {
         "/-/",
         "/-/clients",
         "/-/why?name=vlc",
+        "/-/files?pattern=vlc",
+        "/-/machines",
+        "/-/api/list",
         "/-/api/status",
         "/-/api/history?span=days",
         "/-/assets/page.js",
@@ -280,7 +269,16 @@ fn web_ui_responses_have_strict_security_headers() {
     }
     // A foreign host name can indicate DNS rebinding. The node redirects, and a foreign script cannot read the redirect
     // target.
-    for path in ["/", "/-/", "/-/api/status", "/-/api/history?span=days", "/-/api/events"] {
+    for path in [
+        "/",
+        "/-/",
+        "/-/files",
+        "/-/activity",
+        "/-/api/list",
+        "/-/api/status",
+        "/-/api/history?span=days",
+        "/-/api/events",
+    ] {
         assert_eq!(node.request("GET", path, "evil.example.org", &[]).status, 307, "{path}");
     }
     assert_eq!(node.request("POST", "/-/api/events", &own, &[]).status, 405);
@@ -326,15 +324,20 @@ fn event_streams_are_immediate_bounded_and_closed_on_shutdown() {
     }
 }
 
-/// Takes screenshots at desktop and phone sizes, and checks for horizontal overflow and low contrast.
-fn check_appearance(browser: &mut Browser, name: &str) {
-    for (width, height) in [(1280, 900), (390, 844)] {
-        browser.set_window_size(width, height);
-        browser.wait_for(&format!("innerWidth === {width}"));
-        assert_eq!(browser.eval("document.documentElement.scrollWidth"), width);
-        assert_eq!(browser.eval(LOW_CONTRAST_SCRIPT), serde_json::json!([]));
-        assert_eq!(browser.eval(MISSING_LABELS_SCRIPT), serde_json::json!([]));
-        browser.screenshot(&format!("{name}-{width}"));
+/// Takes screenshots in both colour schemes at desktop and phone sizes, ending with the dark scheme. Checks for horizontal
+/// overflow, low contrast and missing labels.
+pub(crate) fn check_appearance(browser: &mut Browser, name: &str) {
+    for scheme in ["light", "dark"] {
+        browser.set_colour_scheme(scheme);
+        for (width, height) in [(1280, 900), (390, 844)] {
+            browser.set_window_size(width, height);
+            // A phone zooms out if content is wider than the screen, and zooms back in after the chart has shrunk.
+            browser.wait_for(&format!("innerWidth === {width}"));
+            assert_eq!(browser.eval("document.documentElement.scrollWidth"), width, "{name}");
+            assert_eq!(browser.eval(LOW_CONTRAST_SCRIPT), serde_json::json!([]), "{name} {scheme}");
+            assert_eq!(browser.eval(MISSING_LABELS_SCRIPT), serde_json::json!([]), "{name}");
+            browser.screenshot(&format!("{name}-{scheme}-{width}"));
+        }
     }
 }
 
@@ -389,45 +392,21 @@ fn month_of_an_earlier_version() -> Vec<u8> {
 
 #[test]
 fn a_month_of_traffic_is_shown_from_its_beginning() {
-    let (origin, mut node, _download) = start_busy_node();
+    let (_origin, mut node, download) = start_busy_node();
+    drop(download);
     node.stop();
     std::fs::remove_file(node.dir().join("state/traffic")).unwrap();
     std::fs::write(node.dir().join("state/history"), month_of_an_earlier_version()).unwrap();
     node.run();
-    for i in 0..12 {
-        let path = format!("/pool/package-{i}_1_amd64.deb");
-        origin.put(&path, Page::new(content(i, 100_000)));
-        assert_eq!(node.get(&origin.url(&path)).status, 200);
-        assert_eq!(node.get(&format!("http://127.0.0.1:9/pool/lost-{i}_1_amd64.deb")).status, 403);
-    }
     let mut browser = Browser::start();
     browser.open(&format!("http://{}/-/", node.address()));
     browser.wait_for("document.querySelector('#live').textContent === 'Live'");
-    browser.wait_for("/Saved in total\\n60.0 GiB/.test(document.querySelector('#figures').innerText)");
-    browser.eval("document.querySelector('[data-span=month]').click()");
-    browser.wait_for(
-        "document.querySelector('[data-span=month]').ariaPressed === 'true' && document.querySelector('#plot canvas')",
+    assert_eq!(browser.text(".headline"), "60.0 GiB");
+    let bars = browser.eval(
+        "[...document.querySelectorAll('.days rect.saved')].filter((bar) => bar.height.baseVal.value > 0).length",
     );
+    assert!((19..=21).contains(&bars.as_u64().unwrap()), "{bars} days have traffic");
     check_appearance(&mut browser, "month");
-    // The table shows five rows until it is expanded, and it stays expanded across updates.
-    let rows = "[...document.querySelectorAll('#popular tbody tr')].filter((row) => row.offsetHeight > 0).length";
-    browser.wait_for(&format!("{rows} === 5"));
-    browser.eval("document.querySelector('#popular label').click()");
-    browser.wait_for(&format!("{rows} > 5"));
-    assert_eq!(node.get(&origin.url("/pool/package-3_1_amd64.deb")).status, 200);
-    browser.eval("window.before = document.querySelector('#clients').innerHTML");
-    assert_eq!(node.get(&origin.url("/pool/package-3_1_amd64.deb")).status, 200);
-    browser.wait_for("document.querySelector('#clients').innerHTML !== window.before");
-    assert_eq!(browser.eval(&format!("{rows} > 5")), true);
-    // The search form leads to the page that explains how a file was served.
-    assert_eq!(browser.eval("document.querySelector('#name').form.getAttribute('action')"), "/-/why");
-    browser.open(&format!("http://{}/-/why?name=package-3", node.address()));
-    let output = browser.text(".facts");
-    assert!(
-        output.contains("from upstream") && output.contains("from this node") && !output.contains("for 127.0.0.1"),
-        "{output}"
-    );
-    check_appearance(&mut browser, "why");
     assert_eq!(browser.console_errors(), Vec::<String>::new());
 }
 

@@ -132,7 +132,11 @@ impl Node {
 
     /// Runs `doctor` without a network, because it would otherwise query the machine's name servers.
     pub fn doctor(&self) -> Output {
-        self.command_under(&["unshare", "--map-root-user", "--net"], &["doctor"]).output().unwrap()
+        self.doctor_with(&[])
+    }
+
+    pub fn doctor_with(&self, options: &[&str]) -> Output {
+        self.command_under(&["unshare", "--map-root-user", "--net"], &[&["doctor"], options].concat()).output().unwrap()
     }
 
     /// Updates the node's address after its host has been given a new one.

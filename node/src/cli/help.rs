@@ -7,7 +7,7 @@ use clap::{Command, Subcommand};
 
 /// The headings and their subcommands, in display order.
 const SUBCOMMAND_GROUPS: [(&str, &[&str]); 5] = [
-    ("Everyday commands", &["status", "top", "why", "doctor", "nodes", "clients"]),
+    ("Everyday commands", &["status", "top", "list", "why", "doctor", "nodes", "clients"]),
     ("Set up nodes and clients", &["run", "install", "uninstall", "site", "join", "config", "client-config", "client"]),
     ("Manage the cache", &["lookup", "purge", "verify", "prefetch", "drain"]),
     ("Integrate with Squid and apt", &["squid-config", "squid-rewrite", "squid-store-id", "apt-proxy-detect"]),

@@ -28,8 +28,8 @@ const FOREIGN_SUBCOMMANDS: [(&[&str], &str); 12] = [
     ),
     (&["peer", "peers", "node", "members", "cluster"], "`imirror nodes` shows the nodes of the site"),
     (
-        &["list", "ls", "search", "find"],
-        "`imirror why NAME` shows which nodes have a package, and `imirror status` summarises the cache",
+        &["ls", "search", "find"],
+        "`imirror list NAME` lists the cached files, and `imirror why NAME` explains how a package was served",
     ),
     (
         &["clean", "clear", "flush", "delete"],

@@ -12,11 +12,13 @@ mod install;
 mod log;
 mod prefetch;
 mod progress;
+mod readers;
 mod screen;
 mod session;
 mod site;
 mod squid;
 mod status;
+mod tables;
 mod top;
 
 use std::ffi::OsString;
@@ -36,9 +38,8 @@ use crate::daemon;
 use crate::family::ClientTool;
 use crate::os::clock::Clock;
 use crate::server::pages::percent_encode;
-use crate::telemetry::status::{
-    Clients, DrainProgress, Explanation, Health, Lookup, PurgeSummary, Status, VerifyProgress,
-};
+use crate::telemetry::status::{DrainProgress, Health, Lookup, PurgeSummary, Status, VerifyProgress};
+use crate::telemetry::text::{printable, printable_char};
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -114,14 +115,27 @@ enum Command {
     Status(Output),
     /// List the nodes of the site.
     ///
-    /// A site is a cluster of nodes that share a token. The list shows the address, state, cache size, load and
-    /// round-trip time of each node, and includes nodes that have gone missing.
-    #[command(after_help = "Example:\n  imirror nodes")]
-    Nodes(Output),
+    /// A site is a cluster of nodes that share a token. The list shows the address, state, version, zone, weight, cache
+    /// size and load of each node, and the link speeds of each zone. A node that is down stays listed until it is
+    /// uninstalled or removed.
+    #[command(after_help = "Examples:\n  imirror nodes\n  sudo imirror nodes remove lab3")]
+    Nodes {
+        #[command(subcommand)]
+        verb: Option<readers::NodesCommand>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the files that the site has cached.
+    ///
+    /// Shows the size of each package, image layer or metadata file, how many nodes have it, how often they have served
+    /// it from their caches, and when it was last used.
+    #[command(after_help = "Examples:\n  imirror list vlc\n  imirror list --sort size --limit 20")]
+    List(readers::ListArgs),
     /// List the clients that were served or refused.
     ///
-    /// The list shows when each client was last seen and how much it downloaded. If clients were refused, the output
-    /// includes the configuration lines that would allow them.
+    /// The list shows the host name and version of each client, whether it follows the site or has a fixed list of
+    /// nodes, when it was last seen and how much it downloaded. If clients were refused, the output includes the
+    /// configuration lines that would allow them.
     #[command(after_help = "Example:\n  imirror clients")]
     Clients(Output),
     /// Explain how a package, file or URL was served.
@@ -130,7 +144,8 @@ enum Command {
     /// stale copy was served. Exits with 1 if nothing matches.
     #[command(after_help = "Example:\n  imirror why vlc")]
     Why {
-        /// A package name (`vlc`), a file name (`vlc_3.0.21-1_amd64.deb`) or a URL.
+        /// A package (`vlc`), a Python project (`numpy`), an image (`alpine:3.20`), a file name or a URL. Letter case is
+        /// ignored. If nothing has this name, it can be part of a name.
         name: String,
         #[command(flatten)]
         output: Output,
@@ -302,8 +317,14 @@ enum Command {
     ///
     /// Checks directories, disk space, ports, the firewall, DNS, proxies and the connections to other nodes. It also
     /// works when the node is not running. Exits with 4 if a check fails.
-    #[command(after_help = "Example:\n  sudo imirror doctor")]
-    Doctor(Output),
+    #[command(after_help = "Examples:\n  sudo imirror doctor\n  sudo imirror doctor --strict")]
+    Doctor {
+        /// Also exit with 4 on warnings, such as an unreachable upstream server or a node that is down.
+        #[arg(long, alias = "fail-on-warnings")]
+        strict: bool,
+        #[command(flatten)]
+        output: Output,
+    },
     /// Print a shell completion script.
     ///
     /// Save the script in the directory from which your shell loads completions.
@@ -394,7 +415,7 @@ pub fn main() -> ExitCode {
             let code = exit_code(&error);
             if code != 0 {
                 // Ignore write errors, because there is nowhere left to report them.
-                let _ = writeln!(io::stderr(), "imirror: {error:#}");
+                let _ = writeln!(io::stderr(), "imirror: {}", sanitise_for_terminal(&format!("{error:#}")));
                 print_quote_hint();
                 if is_json {
                     let _ = writeln!(io::stdout(), "{:#}", error_json(&error));
@@ -454,6 +475,14 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     }
     let load = || load_config(&settings, &ProcessEnvironment::capture());
     let load_for_site = || load().and_then(|loaded| site::check_user(&loaded).map(|()| loaded));
+    let socket_for_reading = || {
+        let names_node = settings.config.is_some()
+            || settings.socket.is_some()
+            || settings.state_dir.is_some()
+            || settings.set.iter().any(|pair| pair.trim_start().starts_with("state_dir"))
+            || ["IMIRROR_SOCKET", "IMIRROR_STATE_DIR"].iter().any(|name| std::env::var_os(name).is_some());
+        readers::socket_for_reading(load().map(|loaded| loaded.config.socket), !names_node)
+    };
     match arguments.verb {
         Command::Run => {
             log::init_logging(arguments.log.as_deref())?;
@@ -465,31 +494,22 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             daemon::run(loaded.config)?;
         }
         Command::Status(output) => {
-            let node = load()?.config.socket;
+            let node = socket_for_reading()?;
             let (status, health): (Status, Health) =
                 (request(&node, "GET", "/-/api/status")?, request(&node, "GET", "/-/api/health")?);
             print(&status, output, |status| {
                 status::format_status(status, &health, Clock::system().now(), terminal_width())
             })?;
         }
-        Command::Nodes(output) => {
-            let status: Status = request(&load()?.config.socket, "GET", "/-/api/status")?;
-            print(&status.site, output, screen::format_nodes)?;
+        Command::Nodes { verb: None, output } => readers::show_nodes(&socket_for_reading()?, output)?,
+        Command::Nodes { verb: Some(readers::NodesCommand::Remove { node, .. }), output } => {
+            let removed = readers::remove_node(&load()?.config.socket, node.as_deref())?;
+            print(&removed, output, |it| format!("Removed {} from the list of nodes.\n", printable(&it.name)))?;
         }
-        Command::Clients(output) => {
-            let status: Status = request(&load()?.config.socket, "GET", "/-/api/status")?;
-            print(&Clients::from(status), output, |clients| screen::format_clients(clients, Clock::system().now()))?;
-        }
-        Command::Why { name, output } => {
-            let why: Explanation =
-                request(&load()?.config.socket, "GET", &format!("/-/api/why?{}", percent_encode(&name)))?;
-            print(&why, output, |why| screen::format_explanation(why, Clock::system().now()))?;
-            if why.found.is_empty() {
-                print_quote_hint();
-                return Ok(ExitCode::FAILURE);
-            }
-        }
-        Command::Top => return top::run(&load()?.config.socket),
+        Command::Clients(output) => readers::show_clients(&socket_for_reading()?, output)?,
+        Command::List(arguments) => readers::list_files(&socket_for_reading()?, arguments)?,
+        Command::Why { name, output } => return readers::explain(&socket_for_reading()?, &name, output),
+        Command::Top => return top::run(&socket_for_reading()?),
         Command::Site { verb: SiteCommand::New { force, output } } => {
             print(&site::create_site(&load_for_site()?, force)?, output, site::format_site_info)?;
         }
@@ -504,7 +524,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Uninstall { keep } => write_stdout(&install::uninstall(&Arguments::command(), keep)?)?,
         Command::Lookup { url, output } => {
             let path = format!("/-/api/lookup?{}", percent_encode(&url));
-            let found: Lookup = request(&load()?.config.socket, "GET", &path)?;
+            let found: Lookup = request(&socket_for_reading()?, "GET", &path)?;
             print(&found, output, |found| screen::format_lookup(found, Clock::system().now()))?;
         }
         Command::Purge { url, repo, output } => {
@@ -556,7 +576,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         }
         Command::SquidRewrite(wanted) => squid::run_rewrite_helper(&wanted)?,
         Command::SquidStoreId(wanted) => squid::run_store_id_helper(wanted)?,
-        Command::Doctor(output) => {
+        Command::Doctor { strict, output } => {
             let loaded = load()?;
             print_config_warnings(&loaded);
             if let Err(error) = site::check_user(&loaded) {
@@ -564,7 +584,8 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             }
             let findings = doctor::run_checks(&loaded.config);
             print(&findings, output, |findings| doctor::format_findings(findings))?;
-            return Ok(ExitCode::from(if doctor::all_passed(&findings) { 0 } else { 4 }));
+            let has_warning = !loaded.warnings.is_empty() || findings.iter().any(|finding| finding.problem().is_some());
+            return Ok(ExitCode::from(if !doctor::all_passed(&findings) || strict && has_warning { 4 } else { 0 }));
         }
         Command::Completions { shell } => {
             let mut script = Vec::new();
@@ -705,7 +726,7 @@ fn print<T: Serialize>(value: &T, output: Output, human: impl Fn(&T) -> String) 
 
 /// Replaces control characters, so that untrusted names cannot send escape sequences to the terminal.
 fn sanitise_for_terminal(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() && !matches!(c, '\n' | '\t') { '\u{fffd}' } else { c }).collect()
+    text.chars().map(|c| if matches!(c, '\n' | '\t') { c } else { printable_char(c) }).collect()
 }
 
 fn write_stdout(text: &str) -> anyhow::Result<()> {

@@ -7,43 +7,9 @@ use std::time::Duration;
 use crate::config::{DisplayedSetting, LoadedConfig};
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{
-    Client, Clients, Download, DrainProgress, ExplainedFile, Explanation, Lookup, PurgeSummary, Site, VerifyProgress,
+    Download, DrainProgress, ExplainedFile, Explanation, Lookup, PurgeSummary, VerifyProgress,
 };
-
-/// Formats a table of the site's nodes, including missing ones, followed by any other sites on the network.
-pub(super) fn format_nodes(site: &Site) -> String {
-    let mut rows = vec![["NODE", "ADDRESS", "STATE", "OBJECTS", "STORED", "LOAD", "RTT", "ID"].map(ToOwned::to_owned)];
-    rows.extend(site.nodes.iter().map(|node| {
-        [
-            node.name.clone(),
-            node.address.clone(),
-            node.state.clone(),
-            node.objects.to_string(),
-            format_bytes(node.bytes),
-            format!("{:.0} %", node.load * 100.0),
-            node.round_trip_ms.map_or_else(|| "-".into(), |ms| format!("{ms:.1} ms")),
-            node.id.clone(),
-        ]
-    }));
-    rows.extend(site.gone.iter().map(|node| {
-        let state = format!("gone for {}", format_duration(Duration::from_secs(node.seconds)));
-        let [unknown, address, id] = ["-".to_owned(), node.address.clone(), node.id.clone()];
-        [node.name.clone(), address, state, unknown.clone(), unknown.clone(), unknown.clone(), unknown, id]
-    }));
-    let others: String = site.other_sites().iter().map(|other| format!("\n{other}\n")).collect();
-    format!("site {}\n\n{}{others}", site.id, format_columns(&rows))
-}
-
-/// Formats rows as a table in which each column is as wide as its widest cell.
-fn format_columns<const N: usize>(rows: &[[String; N]]) -> String {
-    let widths: [usize; N] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
-    let line = |row: &[String; N]| {
-        let cells: Vec<String> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}")).collect();
-        format!("{}\n", cells.join("  ").trim_end())
-    };
-    rows.iter().map(line).collect()
-}
+use crate::telemetry::text::printable;
 
 fn format_download(download: &Download) -> String {
     let done = match download.total {
@@ -55,53 +21,25 @@ fn format_download(download: &Download) -> String {
     format!("{done}, {}/s from {what} {host}, {readers}  {}", format_bytes(download.rate), download.url)
 }
 
-/// Formats the site's clients, the refused clients, and the configuration that would allow the refused ones.
-pub(super) fn format_clients(clients: &Clients, now: Timestamp) -> String {
-    let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
-    let mut rows = vec![["CLIENT", "LAST SEEN", "REQUESTS", "RECEIVED", "SAVED", "NODE"].map(ToOwned::to_owned)];
-    rows.extend(clients.clients.iter().map(|it| {
-        let Client { name, requests, bytes: received, bytes_saved, last_seen, .. } = &it.client;
-        let (received, saved) = (format_bytes(*received), format_bytes(*bytes_saved));
-        [name.clone(), ago(*last_seen), requests.to_string(), received, saved, it.node.clone()]
-    }));
-    let mut screen = match clients.clients.is_empty() {
-        true => "No clients have used this node yet.\n".to_owned(),
-        false => format_columns(&rows),
-    };
-    if !clients.refused.is_empty() {
-        screen.push_str("\nThese clients were refused because they are not in `[clients] allow`:\n");
-    }
-    for it in &clients.refused {
-        let times = if it.times == 1 { "once".to_owned() } else { format!("{} times", it.times) };
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(screen, "  {}  {times}, last {}", it.name, ago(it.last_seen));
-    }
-    if !clients.permit.is_empty() {
-        let _ = write!(
-            screen,
-            "\nTo allow them, add these lines to the configuration and restart the node:\n  [clients]\n  {}\n",
-            clients.permit
-        );
-    }
-    screen
-}
-
 /// Formats the output of `imirror why`, with one section per matching file.
 pub(super) fn format_explanation(why: &Explanation, now: Timestamp) -> String {
     if why.found.is_empty() {
         return format!(
             "No client has requested {}, and no known repository lists it. Check the spelling.\n",
-            why.name
+            printable(&why.name)
         );
     }
     let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
     let file = |found: &ExplainedFile| {
-        let lines = found.lines(ago, format_bytes).into_iter().map(|(name, line)| format!("  {name:<13} {line}\n"));
-        format!("{}\n\n{}", found.now.url, lines.collect::<String>())
+        let lines = found
+            .lines(ago, format_bytes)
+            .into_iter()
+            .map(|(name, line)| format!("  {name:<13} {}\n", printable(&line)));
+        format!("{}\n\n{}", printable(&found.now.url), lines.collect::<String>())
     };
     let mut screen = why.found.iter().map(file).collect::<Vec<_>>().join("\n");
     if why.more > 0 {
-        let _ = writeln!(screen, "\nand {} more with this name", why.more);
+        let _ = writeln!(screen, "\nand {} more. `imirror list` shows all that are cached.", why.more);
     }
     screen
 }
@@ -274,10 +212,4 @@ pub(super) fn truncate(text: &str, width: usize) -> String {
         Some(_) if width < 3 => String::new(),
         Some(_) => text.chars().take(width - 2).chain("..".chars()).collect(),
     }
-}
-
-/// Returns the last path segment of a URL, without the query string.
-pub(super) fn file_name(url: &str) -> &str {
-    let url = url.split('?').next().unwrap_or_default();
-    url.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or(url)
 }

@@ -4,14 +4,15 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use super::screen::{file_name, format_bytes, format_duration, format_percent, truncate};
+use super::screen::{format_bytes, format_duration, format_percent, truncate};
+use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::server::setup;
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{
-    Client, Download, Failure, Health, Member, MissingNode, PersistentTotals, PopularPackage, Repo, ServerSavings,
-    Status,
+    Client, DownNode, Download, Failure, Health, Member, PersistentTotals, PopularPackage, Repo, ServerSavings, Status,
 };
+use crate::telemetry::text::printable;
 
 /// The width of the label column.
 const NAME_WIDTH: usize = 12;
@@ -35,41 +36,46 @@ pub(super) fn format_status(status: &Status, health: &Health, now: Timestamp, wi
         // Never truncate the setup command, because a partial command is useless.
         screen.text += &format!("    {}\n", setup::command(&node.address));
     }
-    for (name, text) in statistics_rows(status) {
+    add_site_statistics(&mut screen, status);
+    for (name, text) in own_statistics_rows(status) {
         screen.row(name, &text);
     }
     if status.site.nodes.len() > 1 {
         screen.blank_line();
-        screen.list("nodes", 4, &status.site.nodes, format_member);
+        screen.list("nodes", 3, &status.site.nodes, format_member);
     }
-    if !status.downloads.is_empty() {
+    let (downloads, clients, errors) = (status.site_downloads(), status.site_clients(), status.site_errors());
+    if !downloads.is_empty() {
         screen.blank_line();
-        screen.list("downloads", 3, &status.downloads, format_download);
+        screen.list("downloads", 3, &downloads, |(_, download)| format_download(download));
     }
-    if !(status.popular.is_empty() && status.repos.is_empty()) {
+    let repos = status.site_repos();
+    if !(status.popular.is_empty() && repos.is_empty()) {
         screen.blank_line();
         screen.list("popular", 3, &status.popular, format_popular);
-        screen.list("repos", 3, &status.repos, |repo| format_repository(repo, now));
+        screen.list("repos", 3, &repos, |repo| format_repository(repo, now));
     }
-    if !(status.servers.is_empty() && status.clients.is_empty()) {
+    if !(status.site.servers.is_empty() && clients.is_empty()) {
         screen.blank_line();
-        screen.list("servers", 3, &status.servers, format_server_savings);
-        screen.list("clients", 3, &status.clients, |client| format_client(client, now));
+        screen.list("servers", 3, &status.site.servers, format_server_savings);
+        screen.list("clients", 3, &clients, |(_, client)| format_client(client, now));
     }
-    if !status.errors.is_empty() {
+    if !errors.is_empty() {
         screen.blank_line();
-        screen.list("errors", 2, &status.errors, |failure| format_failure(failure, now));
+        screen.list("errors", 2, &errors, |(_, failure)| format_failure(failure, now));
     }
     screen.text
 }
 
 /// Adds the node's problems, which come first in the output, followed by advice on how to fix them.
 fn add_problems(screen: &mut Screen, status: &Status, health: &Health) {
-    let gone = |node: &MissingNode| format!("{} for {}", node.name, format_duration(Duration::from_secs(node.seconds)));
+    let down = |node: &DownNode| format!("{} {}", node.name, node.describe_state());
+    let mismatch = |server: &String| format!("checksum mismatch at {server}");
     screen.list("DEGRADED", 4, &health.degraded, Clone::clone);
-    screen.list("GONE", 2, &status.site.gone, gone);
+    screen.list("DOWN", 2, &status.site.down, down);
     screen.list("UNREACHABLE", 2, &health.unreachable, Clone::clone);
-    if !(health.degraded.is_empty() && health.unreachable.is_empty() && status.site.gone.is_empty()) {
+    screen.list("MISMATCH", 2, &health.checksum_mismatches, mismatch);
+    if *health != Health::default() || !status.site.down.is_empty() {
         screen.row("", "Run `imirror doctor` for advice.");
     }
     if !status.refused.is_empty() {
@@ -89,7 +95,7 @@ fn add_problems(screen: &mut Screen, status: &Status, health: &Health) {
 
 impl Screen {
     fn row(&mut self, name: &str, text: &str) {
-        let text = truncate(text, self.width.saturating_sub(NAME_WIDTH + 2));
+        let text = truncate(&printable(text), self.width.saturating_sub(NAME_WIDTH + 2));
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.text, "  {name:<NAME_WIDTH$}{text}");
     }
@@ -109,8 +115,29 @@ impl Screen {
     }
 }
 
-fn statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
-    let (cache, traffic, history) = (&status.cache, &status.traffic, &status.site.history);
+fn add_site_statistics(screen: &mut Screen, status: &Status) {
+    let (site, today) = (&status.site, &status.site.history.today);
+    if status.has_peers() {
+        let (running, all) = (site.running_nodes(), site.nodes.len() + site.down.len());
+        let stored = format_bytes(site.nodes.iter().map(|node| node.bytes).fold(0, u64::saturating_add));
+        let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len() as f64;
+        screen
+            .row("site", &format!("{running} of {all} nodes up, {stored} cached, load {}", format_percent(Some(load))));
+    }
+    screen.row("saved", &format_savings(&site.history));
+    let hits = format!(
+        "{} of {}, {} of {} to clients",
+        format_percent(today.hit_ratio()),
+        pluralise(today.hits + today.misses, "cacheable request"),
+        format_percent(today.byte_hit_ratio()),
+        format_bytes(today.bytes_to_clients)
+    );
+    screen.row("hits today", &hits);
+}
+
+/// Returns the only rows that do not cover the whole site.
+fn own_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
+    let (cache, traffic) = (&status.cache, &status.traffic);
     let filled = (cache.limit_bytes > 0).then(|| cache.bytes as f64 / cache.limit_bytes as f64);
     let objects = pluralise(cache.objects, "object");
     let stored = format!(
@@ -119,23 +146,11 @@ fn statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
         format_bytes(cache.limit_bytes),
         format_percent(filled)
     );
-    let mut rows = vec![("cached", stored)];
+    let mut rows = vec![("this node", "its cache, and its requests since it started:".into()), ("  cached", stored)];
     rows.extend(cache.shares(format_bytes).map(|shares| ("", shares)));
     rows.extend([
-        // The savings are those of the whole site, as in the other views.
-        ("saved", format_savings(history)),
         (
-            "hits today",
-            format!(
-                "{} of {}, {} of {} to clients",
-                format_percent(history.today.hit_ratio()),
-                pluralise(history.today.hits + history.today.misses, "request"),
-                format_percent(history.today.byte_hit_ratio()),
-                format_bytes(history.today.bytes_to_clients)
-            ),
-        ),
-        (
-            "requests",
+            "  requests",
             format!(
                 "{} ({}): {}, {} from peers, {}, {} stale",
                 traffic.requests,
@@ -147,7 +162,7 @@ fn statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
             ),
         ),
         (
-            "bytes from",
+            "  sources",
             format!(
                 "memory {}, disk {}, peers {}, upstream {}",
                 format_bytes(traffic.bytes_from_memory),
@@ -161,20 +176,7 @@ fn statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
     let others = traffic.requests.saturating_sub(answered);
     if others > 0 {
         let text = format!("{}: HTTPS tunnels, other content or refused requests", pluralise(others, "request"));
-        rows.insert(rows.len() - 1, ("uncached", text));
-    }
-    let nodes = &status.site.nodes;
-    if nodes.len() > 1 {
-        let stored = nodes.iter().map(|node| node.bytes).sum();
-        let alive = nodes.iter().filter(|node| node.state == "alive").count();
-        let load = nodes.iter().map(|node| node.load).sum::<f64>() / nodes.len() as f64;
-        let text = format!(
-            "{alive} of {} nodes up, {} cached, load {}",
-            nodes.len(),
-            format_bytes(stored),
-            format_percent(Some(load))
-        );
-        rows.insert(0, ("site", text));
+        rows.insert(rows.len() - 1, ("  uncached", text));
     }
     let prefetcher = &status.helper;
     if prefetcher.enabled || prefetcher.wanted > 0 {
@@ -182,7 +184,7 @@ fn statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
             .seconds_left
             .map_or_else(String::new, |left| format!(", {} left", format_duration(Duration::from_secs(left))));
         let (doing, present, wanted) = (&prefetcher.doing, prefetcher.present, prefetcher.wanted);
-        rows.push(("prefetch", format!("{doing}, {present} of {wanted} packages cached{left}")));
+        rows.push(("  prefetch", format!("{doing}, {present} of {wanted} packages cached{left}")));
     }
     rows
 }
@@ -221,12 +223,12 @@ fn format_download(download: &Download) -> String {
     };
     let (host, _) = download.origin();
     let (rate, readers) = (format_bytes(download.rate), pluralise(download.readers, "reader"));
-    format!("{done}, {rate}/s, {readers}, {host}  {}", file_name(&download.url))
+    format!("{done}, {rate}/s, {readers}, {host}  {}", display_name(&download.url))
 }
 
 fn format_popular(popular: &PopularPackage) -> String {
     let copies = match popular.copies {
-        // Zero means that the count is unknown, because the package has not been requested since the node started.
+        // Zero means that no running node is known to have the package.
         0 => String::new(),
         1 => ", 1 copy".into(),
         copies => format!(", {copies} copies"),
@@ -244,7 +246,7 @@ fn format_client(client: &Client, now: Timestamp) -> String {
     let seen = format!("{} ago", format_duration(now.since(client.last_seen)));
     format!(
         "{:<20} {seen:<16} {:>10}, {} saved",
-        client.name,
+        truncate(client.host_name.as_ref().unwrap_or(&client.name), 20),
         format_bytes(client.bytes),
         format_bytes(client.bytes_saved)
     )
@@ -272,7 +274,7 @@ fn format_repository(repo: &Repo, now: Timestamp) -> String {
 
 fn format_failure(failure: &Failure, now: Timestamp) -> String {
     let ago = format_duration(now.since(failure.at));
-    format!("{ago} ago, {}  {}: {}", pluralise(failure.times, "time"), file_name(&failure.what), failure.why)
+    format!("{ago} ago, {}  {}: {}", pluralise(failure.times, "time"), display_name(&failure.what), failure.why)
 }
 
 #[cfg(test)]

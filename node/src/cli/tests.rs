@@ -25,6 +25,7 @@ Usage: imirror [OPTIONS] <COMMAND>
 Everyday commands:
   status            Show cache usage, hit rates and current problems
   top               Monitor the whole site live in the terminal
+  list              List the files that the site has cached
   why               Explain how a package, file or URL was served
   doctor            Diagnose problems and suggest fixes
   nodes             List the nodes of the site
@@ -212,7 +213,7 @@ fn the_nodes_screen() {
     other.state = "draining".into();
     other.round_trip_ms = Some(0.42);
     site.nodes.push(other);
-    insta::assert_snapshot!(screen::format_nodes(&site), @r##"
+    insta::assert_snapshot!(tables::format_nodes(&site), @r##"
 site b1946ac92492d234
 
 NODE           ADDRESS             STATE     OBJECTS  STORED    LOAD  RTT     ID

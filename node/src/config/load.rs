@@ -9,7 +9,7 @@ use imirror_protocol::token::{BadToken, Token};
 
 use super::raw::{ConfigProblem, RawSettings, RawValue, Setting, SettingOrigin};
 use super::surroundings::{DefaultDirs, ProcessEnvironment};
-use super::{Config, Repo, environment, keys, units};
+use super::{Config, Repo, environment, keys, mistakes, units};
 use crate::os::disk;
 
 /// The default `cache_size` is capped at this percentage of the file system.
@@ -17,6 +17,8 @@ const DEFAULT_PERCENT_MAX: u64 = 80;
 
 /// The maximum size of a token file, in bytes. A token is much shorter, so a larger file must be the wrong one.
 const TOKEN_FILE_MAX: u64 = 4096;
+
+const CONTROL_SOCKET_NAME: &str = "control.sock";
 
 /// The loaded configuration, together with the origin of each value and any warnings.
 #[derive(Debug)]
@@ -62,7 +64,10 @@ pub fn load(overrides: &Overrides, here: &ProcessEnvironment) -> Result<LoadedCo
     computed_defaults(&mut written, here, &dirs);
     let files = match &overrides.file {
         Some(path) => vec![path.clone()],
-        None => here.config_files(),
+        None => {
+            written.warnings.extend(here.config_dirs().iter().flat_map(|dir| mistakes::ignored_drop_ins(dir)));
+            here.config_files()
+        }
     };
     for path in &files {
         match std::fs::read_to_string(path) {
@@ -86,6 +91,11 @@ pub fn load(overrides: &Overrides, here: &ProcessEnvironment) -> Result<LoadedCo
     let config = Config::read(&mut written, "").ok().filter(|_| written.problems.is_empty());
     let mut config = config.ok_or_else(|| ConfigError(std::mem::take(&mut written.problems)))?;
     config.socket = control_socket_path(overrides, here, &written, &dirs);
+    // Other users cannot enter the service's state directory, so prefer its runtime directory.
+    let service_socket = here.variable("RUNTIME_DIRECTORY").map(|_| dirs.run.join(CONTROL_SOCKET_NAME));
+    config.public_socket = public_socket_path(service_socket.as_ref().unwrap_or(&config.socket));
+    let warnings = mistakes::prepopulate_warnings(&written, &config);
+    written.warnings.extend(warnings);
     config.site.token = token;
     config.upstream.no_proxy = no_proxy;
     let missing = missing_keyrings(&written, &config);
@@ -199,7 +209,14 @@ fn control_socket_path(
         _ => dirs.state.clone(),
     };
     let dir = if state == dirs.state { &dirs.run } else { &state };
-    named.unwrap_or_else(|| dir.join("control.sock"))
+    named.unwrap_or_else(|| dir.join(CONTROL_SOCKET_NAME))
+}
+
+/// Returns the path of the public socket that belongs to a control socket.
+pub fn public_socket_path(control_socket: &Path) -> PathBuf {
+    let mut path = control_socket.as_os_str().to_owned();
+    path.push(".public");
+    path.into()
 }
 
 /// Lists all keys for display in the order of their definition, followed by the keys of the repositories.

@@ -7,6 +7,7 @@
 mod environment;
 pub mod keys;
 mod load;
+mod mistakes;
 pub mod raw;
 mod section;
 mod surroundings;
@@ -24,7 +25,7 @@ use crate::os::net;
 use raw::RawSettings;
 use section::{FieldReader, InvalidValue, section};
 
-pub use load::{ConfigError, DisplayedSetting, LoadedConfig, Overrides, load};
+pub use load::{ConfigError, DisplayedSetting, LoadedConfig, Overrides, load, public_socket_path};
 pub use section::{Key, ValueKind};
 pub use surroundings::ProcessEnvironment;
 
@@ -53,6 +54,8 @@ section! {
     also {
         /// The path of the control socket, which `load` fills in.
         socket: PathBuf = |_| Ok(PathBuf::new());
+        /// The path of the read-only socket for all local users, which `load` fills in.
+        public_socket: PathBuf = |_| Ok(PathBuf::new());
         site: Site = |written| Site::read(written, "");
         clients: Clients = |written| Clients::read(written, "");
         upstream: Upstream = |written| Upstream::read(written, "");

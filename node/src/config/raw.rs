@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use toml::de::{DeTable, DeValue};
 
+use super::mistakes::pasted_character_hint;
 use super::{Key, ValueKind, keys};
 
 /// The origin of a value.
@@ -89,9 +90,8 @@ impl RawSettings {
                     message += &format!(" `{key}`");
                 }
                 let before = text.get(..at).and_then(|before| before.rfind('\n')).map_or(0, |end| end + 1);
-                if text[before..].lines().next().is_some_and(|line| line.contains(['“', '”', '„', '‘', '’']))
-                {
-                    message += "; the line has curly quotes, so replace them with \"";
+                if let Some(hint) = text[before..].lines().next().and_then(pasted_character_hint) {
+                    message += &format!("; the line {hint}");
                 }
                 file.report_problem(at, message);
             }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use super::mistakes::pasted_character_hint;
 use super::raw::{ConfigProblem, RawSettings, RawValue, SettingOrigin};
 use super::units;
 
@@ -211,7 +212,7 @@ impl<'a> FieldReader<'a> {
     }
 
     pub(super) fn rate(&mut self) -> Result<Option<u64>, InvalidValue> {
-        self.text(units::parse_rate, "a rate such as \"50MiB/s\", or \"0\" for no limit")
+        self.text(units::parse_rate, "a rate such as \"50MiB/s\" or \"100Mbit/s\", or \"0\" for no limit")
     }
 
     pub(super) fn address(&mut self) -> Result<SocketAddr, InvalidValue> {
@@ -230,7 +231,8 @@ impl<'a> FieldReader<'a> {
     }
 
     fn invalid_value(&mut self, value: &str, expected: &str) -> InvalidValue {
-        self.report_problem(format!("`{}` = {value:?}: expected {expected}", self.name))
+        let hint = pasted_character_hint(value).map(|hint| format!("; the value {hint}")).unwrap_or_default();
+        self.report_problem(format!("`{}` = {value:?}: expected {expected}{hint}", self.name))
     }
 
     fn report_problem(&mut self, message: String) -> InvalidValue {

@@ -49,10 +49,14 @@ impl ProcessEnvironment {
     /// Returns the default configuration files: the main file, then the drop-ins. Later files override earlier ones. If
     /// an unprivileged user has their own files, those replace the system-wide files.
     pub(super) fn config_files(&self) -> Vec<PathBuf> {
-        let machine = self.root.join("etc/imirror");
+        self.config_dirs().last().map(|dir| files_in(dir)).unwrap_or_default()
+    }
+
+    /// Returns the directories that are searched for configuration files, up to the first one that has any.
+    pub(super) fn config_dirs(&self) -> Vec<PathBuf> {
         let own = (!self.is_root).then(|| self.xdg_dir("XDG_CONFIG_HOME", ".config"));
-        let found = own.into_iter().chain([machine]).map(|dir| files_in(&dir)).find(|files| !files.is_empty());
-        found.unwrap_or_default()
+        let machine = own.as_ref().is_none_or(|own| files_in(own).is_empty()).then(|| self.root.join("etc/imirror"));
+        own.into_iter().chain(machine).collect()
     }
 
     /// Returns the default directories. Those that systemd created for the service take precedence. Otherwise, root and

@@ -15,7 +15,7 @@ use super::{
 };
 
 /// The units for sizes. A size is displayed in the first unit that divides it exactly.
-const SIZE_UNITS: [(&str, u64); 13] = [
+const SIZE_UNITS: [(&str, u64); 14] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -29,20 +29,18 @@ const SIZE_UNITS: [(&str, u64); 13] = [
     ("TB", 1_000_000_000_000),
     ("GB", 1_000_000_000),
     ("MB", 1_000_000),
+    ("kB", 1000),
 ];
 
 /// The smallest non-zero size that is accepted without a unit. With a smaller number, the unit was probably forgotten.
 const UNITLESS_MIN: u64 = 1000;
 
-/// Parses a size such as `50GiB`, `1.5 TB`, `1000000` or `0` into bytes.
+/// Parses a size such as `50GiB`, `1.5 TB`, `50gb`, `1000000` or `0` into bytes. Letter case is ignored.
 pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = (&text[..end], text[end..].trim());
-    let factor = match unit {
-        "kB" | "KB" => 1000,
-        unit => SIZE_UNITS.iter().find(|(name, _)| *name == unit)?.1,
-    };
+    let factor = SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?.1;
     if let Ok(whole) = number.parse::<u64>() {
         if unit.is_empty() && (1..UNITLESS_MIN).contains(&whole) {
             return None;
@@ -84,11 +82,21 @@ pub fn parse_file(text: &str) -> Option<PathBuf> {
     Some(PathBuf::from(text)).filter(|path| path.is_absolute())
 }
 
-/// Parses a rate such as `2MiB/s` into bytes per second. `0` means unlimited and gives `Some(None)`.
+/// Parses a rate such as `2MiB/s`, `100Mbit/s` or `100Mbps` into bytes per second.
+/// `0` means unlimited and gives `Some(None)`.
 #[allow(clippy::option_option)] // As in all of these parsers, the outer `Option` reports validity.
 pub fn parse_rate(text: &str) -> Option<Option<u64>> {
     let text = text.trim();
-    let bytes = parse_size(text.strip_suffix("/s").unwrap_or(text))?;
+    let amount = text.strip_suffix("/s").unwrap_or(text);
+    let lower_case = amount.to_ascii_lowercase();
+    let bits = amount.strip_suffix("bps").or(lower_case.strip_suffix("bit")).or(lower_case.strip_suffix("bits"));
+    let bytes = match bits {
+        // Link speeds use decimal prefixes, as `MB` does.
+        Some(prefixed) => parse_size(&format!("{prefixed}B"))?.div_ceil(8),
+        // `Mb/s` conventionally means bits and `mb/s` often means bytes. A wrong guess would be off by a factor of eight.
+        None if amount.ends_with('b') && !lower_case.ends_with("ib") => return None,
+        None => parse_size(amount)?,
+    };
     Some((bytes > 0).then_some(bytes))
 }
 
@@ -324,6 +332,8 @@ mod tests {
             ("50", None),
             ("50B", Some(50)),
             ("2kB", Some(2000)),
+            ("50gb", Some(50_000_000_000)),
+            ("2 gib", Some(2 << 30)),
             ("0", Some(0)),
             ("18446744073709551615", Some(u64::MAX)),
             ("18446744073709551616", None),
@@ -337,6 +347,10 @@ mod tests {
             assert_eq!(parse_size(text), bytes, "{text}");
         }
         assert_eq!((parse_rate("2MiB/s"), parse_rate("0"), parse_rate("x/s")), (Some(Some(2 << 20)), Some(None), None));
+        for text in ["100Mbit/s", "100 mbit", "100Mbps", "0.1Gbit/s", "12.5MB/s"] {
+            assert_eq!(parse_rate(text), Some(Some(12_500_000)), "{text}");
+        }
+        assert_eq!((parse_rate("100Mb/s"), parse_rate("bit/s"), parse_size("1Mbit")), (None, None, None));
         assert_eq!(parse_cache_size("80%"), Some(CacheSize::Percent(80)));
         assert_eq!((parse_cache_size("0%"), parse_cache_size("101%"), parse_cache_size("0")), (None, None, None));
     }

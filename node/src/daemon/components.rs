@@ -12,11 +12,13 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 
 use super::countme::CountmeReporter;
-use super::departed::DepartedNodes;
 use super::drain::DrainState;
+use super::host_names::HostNames;
 use super::metalinks::Metalinks;
+use super::operations::RecentScans;
 use super::recorder::Recorder;
 use super::service;
+use super::site_records::{FINAL_EXCHANGE_TIMEOUT, SiteRecords};
 use super::site_reports::SiteReports;
 use crate::cluster::discovery::{DiscoveryOptions, own_addresses};
 use crate::cluster::identity::{self, Identity};
@@ -54,7 +56,9 @@ pub(super) struct Components {
     pub(super) site_keys: SiteKeys,
     pub(super) site: Site,
     pub(super) drain: DrainState,
-    pub(super) departed: DepartedNodes,
+    pub(super) site_records: SiteRecords,
+    pub(super) host_names: HostNames,
+    pub(super) recent_scans: RecentScans,
     pub(super) prefetcher: Prefetcher,
     pub(super) importing: ImportHandle,
     pub(super) recorder: Recorder,
@@ -141,7 +145,9 @@ impl Components {
             site_keys,
             site,
             drain: DrainState::default(),
-            departed: DepartedNodes::default(),
+            site_records: SiteRecords::default(),
+            host_names: HostNames::system(),
+            recent_scans: RecentScans::default(),
             prefetcher,
             importing: ImportHandle::default(),
             recorder,
@@ -186,7 +192,7 @@ impl Components {
 
     /// Returns the address at which other machines reach this node. The result is the unspecified address while the
     /// machine has no network.
-    fn own_address(&self) -> IpAddr {
+    pub(super) fn own_address(&self) -> IpAddr {
         let listen = self.config.listen;
         let advertised = own_addresses(listen).first().map(SocketAddr::ip);
         // Fall back to the default route's address, because the machine's only network may be a VPN.
@@ -220,7 +226,8 @@ impl Components {
         self.proxy.services().downloads.suspend_all().await;
         self.save_statistics().await;
         self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
-        self.exchange_totals(usize::MAX).await;
+        tokio::join!(self.exchange_totals(usize::MAX), self.exchange_records(usize::MAX, FINAL_EXCHANGE_TIMEOUT, true));
+        self.save_site_records(true).await;
         self.site.leave().await;
         self.recorder.write().await;
         let store = self.proxy.services().store.clone();
@@ -229,6 +236,7 @@ impl Components {
             log.flush();
         }
         let _ = std::fs::remove_file(&self.config.socket);
+        let _ = std::fs::remove_file(&self.config.public_socket);
     }
 }
 

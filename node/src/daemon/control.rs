@@ -1,5 +1,9 @@
-//! The Unix control socket. It serves the same endpoints as `/-/` over TCP, and also accepts administrative commands.
+//! The Unix sockets for the command line. Both serve the same endpoints as `/-/` over TCP. The control socket also
+//! accepts administrative commands, and the public socket lets every local user run the read-only subcommands.
 
+use std::fs::Permissions;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,11 +14,14 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixListener;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use super::Components;
 use crate::os::{net, tasks};
 use crate::server::pages::{self, Audience};
+
+/// The maximum number of connections to each socket. It keeps local users from using up the node's file descriptors.
+const CONNECTIONS_MAX: usize = 128;
 
 pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
     if let Some(dir) = path.parent() {
@@ -37,20 +44,43 @@ pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
     })
 }
 
-pub(super) async fn serve(listener: UnixListener, components: Arc<Components>, mut stopping: watch::Receiver<bool>) {
+/// Creates the public socket, unless `[clients] allow` keeps this machine's users from the web UI. The node works
+/// without this socket, so a failure is only logged.
+pub(super) fn bind_public_socket(components: &Components) -> Option<UnixListener> {
+    let (path, clients) = (&components.config.public_socket, &components.config.clients);
+    if !clients.permits(Ipv4Addr::LOCALHOST.into()) && !clients.permits(components.own_address()) {
+        return None;
+    }
+    let bind = || {
+        let listener = bind_control_socket(path)?;
+        std::fs::set_permissions(path, Permissions::from_mode(0o666))?;
+        anyhow::Ok(listener)
+    };
+    bind().inspect_err(|error| tracing::warn!("read-only subcommands will need root: {error:#}")).ok()
+}
+
+pub(super) async fn serve(
+    listener: UnixListener,
+    audience: Audience<'static>,
+    components: Arc<Components>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+        let accept = async { (slots.clone().acquire_owned().await, listener.accept().await) };
+        let (slot, accepted) = tokio::select! {
+            accepted = accept => accepted,
             _ = stopping.wait_for(|stop| *stop) => return,
         };
         let Ok((stream, _)) = accepted else { continue };
         let (components, mut stopping) = (components.clone(), stopping.clone());
         tasks::spawn("control connection", async move {
+            let _slot = slot;
             let service = service_fn(move |request: Request<Incoming>| {
                 let components = components.clone();
                 async move {
                     let path = request.uri().path_and_query().map_or("/", |p| p.as_str());
-                    let response = pages::respond(&*components, request.method(), path, Audience::Operator).await;
+                    let response = pages::respond(&*components, request.method(), path, audience).await;
                     Ok::<_, std::convert::Infallible>(response.map(Full::new))
                 }
             });

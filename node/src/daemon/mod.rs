@@ -4,13 +4,15 @@
 mod components;
 mod control;
 mod countme;
-mod departed;
 mod drain;
+mod host_names;
 mod metalinks;
 mod operations;
 mod peers;
 mod recorder;
+mod roster;
 mod service;
+mod site_records;
 mod site_reports;
 mod statistics;
 
@@ -29,6 +31,7 @@ use crate::config::Config;
 use crate::os::{net, tasks};
 use crate::server::client::ClientService;
 use crate::server::front::ProxyFrontEnd;
+use crate::server::pages::Audience;
 use crate::server::redirected::ProbedHosts;
 use crate::squid::responder;
 use components::Components;
@@ -36,9 +39,6 @@ use peers::NodeHost;
 
 /// The grace period for responses that are in progress when the node is told to stop.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
-
-/// The number of hours in the web UI's traffic table.
-const HOURS_SHOWN: usize = 24;
 
 /// Runs the node until it receives SIGTERM or SIGINT.
 pub fn run(config: Config) -> anyhow::Result<()> {
@@ -59,6 +59,8 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     refuse_own_proxy(&config)?;
     let components = Components::assemble(config, listener.local_addr()?, file_limit).await?;
     let socket = control::bind_control_socket(&components.config.socket)?;
+    components.restore_statistics().await;
+    components.restore_site_records().await;
     let (stop, stopping) = watch::channel(false);
     let door = Arc::new(ClientService {
         proxy: components.proxy.clone(),
@@ -78,7 +80,13 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
         metalinks.start().await;
         tokio::join!(door.serve(listener, until), OptionFuture::from(front));
     });
-    tasks::spawn("control", control::serve(socket, components.clone(), stopping.clone()));
+    tasks::spawn("control", control::serve(socket, Audience::Operator, components.clone(), stopping.clone()));
+    if let Some(socket) = control::bind_public_socket(&components) {
+        tasks::spawn(
+            "public socket",
+            control::serve(socket, Audience::LocalUser, components.clone(), stopping.clone()),
+        );
+    }
     if let Some((address, socket)) = icp {
         tracing::info!("listening for ICP queries on {address}");
         tasks::spawn("icp", components.icp_responder().serve(socket, stopping.clone()));
@@ -88,7 +96,6 @@ async fn serve(mut config: Config, inherited: Option<std::net::TcpListener>) -> 
     let (site, generations, leaving) =
         (components.site.clone(), components.generations.clone(), components.drain.clone());
     store.set_watcher(Arc::new(peers::StoreWatcher { site, generations, drain: leaving }));
-    components.restore_statistics().await;
     tasks::run_blocking("reconcile", move || {
         if let Err(fault) = store.report_all_entries() {
             tracing::warn!(%fault, "cannot announce all cached files to the other nodes");

@@ -1,5 +1,6 @@
 //! Implements the queries and commands that the command line and the web UI send to the running node.
 
+mod list;
 mod why;
 
 use std::collections::HashMap;
@@ -29,9 +30,10 @@ use crate::telemetry::history::{Series, TimeSpan, TrafficTotals};
 use crate::telemetry::metrics;
 use crate::telemetry::redaction::Hide;
 use crate::telemetry::status::{
-    self, Cache, DrainProgress, Explanation, Health, Lookup, Node, PopularPackage, PurgeSummary, Repo, Status,
-    StoredObject, VerifyProgress,
+    self, Cache, DrainProgress, Explanation, FileListing, Health, ListQuery, Lookup, Node, PopularPackage,
+    PurgeSummary, RemovedNode, Repo, Status, StoredObject, VerifyProgress,
 };
+pub(super) use list::RecentScans;
 pub(super) use why::FileHistory;
 
 /// The maximum number of refused clients in the suggested `allow` configuration line.
@@ -45,7 +47,7 @@ impl Operations for Components {
         let usage = self.proxy.services().store.usage();
         let shares = self.proxy.services().store.usage_by_category().into_iter().filter(|(_, bytes)| *bytes > 0);
         let address = self.address();
-        let traffic = self.telemetry.traffic();
+        let (clients, traffic) = (self.telemetry.clients(), self.telemetry.traffic());
         // Update this node's history first, because the site totals below include it.
         let history = self.recorder.totals(self.clock.wall_time(), &traffic);
         let popular = self.site.popular_packages(POPULAR_SHOWN).into_iter();
@@ -69,7 +71,7 @@ impl Operations for Components {
                 }
             }
         }
-        Status {
+        let mut status = Status {
             node: Node {
                 name: self.config.name.clone(),
                 id: self.identity.node.to_string(),
@@ -94,20 +96,26 @@ impl Operations for Components {
             history,
             errors: self.telemetry.failures(),
             servers: self.telemetry.servers(),
-            clients: self.telemetry.clients(),
+            clients,
             refused,
             permit,
-        }
-        .hidden()
+            recent_requests: self.telemetry.recent_requests(),
+        };
+        status.merge_reported_copies();
+        status.clients_mut().for_each(|client| client.host_name = self.host_names.name_of(&client.name));
+        status.hidden()
     }
 
     fn health(&self) -> Health {
         let mut unreachable = self.proxy.services().upstreams.failing_hosts();
         // A mistyped host name is not a health problem of the node. It still appears in the list of errors.
         unreachable.retain(|(host, fault)| !matches!(fault.cause, Cause::NameNotFound { .. }) || self.is_in_use(host));
+        let describe =
+            |hosts: Vec<(String, Fault)>| hosts.iter().map(|(host, fault)| format!("{host}: {fault}")).collect();
         Health {
             degraded: self.proxy.services().store.usage().degraded.into_iter().collect(),
-            unreachable: unreachable.into_iter().map(|(host, fault)| format!("{host}: {fault}")).collect(),
+            unreachable: describe(unreachable),
+            checksum_mismatches: describe(self.proxy.services().upstreams.distrusted_hosts()),
         }
         .hidden()
     }
@@ -243,6 +251,14 @@ impl Operations for Components {
 
     fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>> {
         Box::pin(async move { self.explain(&name).await })
+    }
+
+    fn list_files(&self, query: ListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
+        Box::pin(self.list_site_files(query))
+    }
+
+    fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
+        Box::pin(self.remove_from_roster(node))
     }
 
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {

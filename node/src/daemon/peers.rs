@@ -19,7 +19,7 @@ use crate::proxy::Proxy;
 use crate::repository::Generations;
 use crate::server::peer::{PeerService, TransferLimits};
 use crate::store::{Copies, Entry, StoreObserver, StoreUsage};
-use crate::telemetry::status::{Member, Neighbour, Site};
+use crate::telemetry::status::{DownNode, Member, MemberDetails, Neighbour, ServerSavings, Site, SiteClient};
 
 /// Implements the `SiteHost` callbacks through which the cluster serves, copies and purges this node's objects.
 pub(super) struct NodeHost {
@@ -140,8 +140,28 @@ pub(super) fn member_name(member: &MemberStatus) -> String {
     if member.name.is_empty() { member.node.to_string() } else { member.name.clone() }
 }
 
+/// Returns the `ADDRESS:PORT` at which a member serves clients, or an empty string if it is unknown.
+pub(super) fn client_address(member: &MemberStatus) -> String {
+    member.client_address.map_or_else(String::new, |address| address.to_string())
+}
+
+/// Returns the version of a node, which can be this one, and its place in the network.
+pub(super) fn member_details(components: &Components, node: NodeId) -> MemberDetails {
+    let details = components.site.node_details(node);
+    MemberDetails {
+        version: details.version,
+        zone: details.zone,
+        weight: Some(details.weight),
+        interface_rate: details.interface_speed.map(|megabits| u64::from(megabits) * 1_000_000 / 8),
+        upstream_rate: details.upstream_rate,
+        link_rate: details.link_rate,
+        is_parent: details.is_parent,
+    }
+}
+
 /// Builds the site section of the status. This node is listed first, followed by its peers in order of their IDs.
 pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: &str) -> Site {
+    components.update_roster();
     let status = components.site.status();
     let load = |load: u8| f64::from(load) / 255.0;
     let own = Member {
@@ -153,6 +173,7 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
         bytes: usage.bytes,
         load: load(status.head.load),
         round_trip_ms: None,
+        details: member_details(components, components.identity.node),
         report: None,
     };
     let member = |member: &MemberStatus| {
@@ -169,7 +190,8 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
         Member {
             name: member_name(member),
             id: member.node.to_string(),
-            address: member.client_address.map_or_else(String::new, |address| address.to_string()),
+            address: client_address(member),
+            details: member_details(components, member.node),
             state: state.into(),
             objects: head.map_or(0, |head| head.count).min(reported),
             bytes: head.map_or(0, |head| head.bytes),
@@ -178,20 +200,43 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
             report,
         }
     };
+    let nodes: Vec<Member> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
+    let (servers, clients_of_absent_nodes) = recorded_statistics(components, &nodes);
+    // Read the totals last, so that the tables never add up to more than the totals.
+    components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic());
+    let history = components.recorder.site_totals(components.clock.wall_time());
+    let (down, gone) = {
+        let (roster, now) = (components.site_records.roster.lock(), components.clock.now());
+        (roster.down_nodes(now), roster.recently_missing(now))
+    };
+    let totals = components.recorder.counts_by_node();
+    let with_traffic = |(_, node): (NodeId, DownNode)| {
+        let today = totals.get(&node.id).filter(|totals| totals.is_for_day(history.midnight));
+        DownNode { today: today.map(|totals| totals.today).unwrap_or_default(), ..node }
+    };
+    let neighbours = components.site.neighbours().into_iter().map(|it| Neighbour { site: it.site, name: it.name });
     Site {
         id: components.identity.site.to_string(),
-        nodes: std::iter::once(own).chain(status.members.iter().map(member)).collect(),
-        history: components.recorder.site_totals(components.clock.wall_time()),
-        neighbours: components
-            .site
-            .neighbours()
-            .into_iter()
-            .map(|it| Neighbour { site: it.site, name: it.name })
-            .collect(),
-        gone: components.departed.observe_members(
-            &status.members,
-            |node| components.site.has_left(node),
-            components.clock.now(),
-        ),
+        nodes,
+        history,
+        neighbours: neighbours.collect(),
+        gone,
+        down: down.into_iter().map(with_traffic).collect(),
+        servers,
+        clients_of_absent_nodes,
     }
+}
+
+/// Returns the site's traffic by server, and the last known clients of the peers that have no report in `nodes`.
+fn recorded_statistics(components: &Components, nodes: &[Member]) -> (Vec<ServerSavings>, Vec<SiteClient>) {
+    let own_servers = components.telemetry.servers_of_all_runs();
+    let (roster, statistics) = (components.site_records.roster.lock(), components.site_records.statistics.lock());
+    let servers = ServerSavings::sum_by_name(own_servers.iter().chain(statistics.values().flat_map(|it| &it.servers)));
+    let has_report = |id: String| nodes.iter().any(|node| node.id == id && node.report.is_some());
+    let absent = statistics.iter().filter(|(node, _)| !has_report(node.to_string()));
+    let clients = absent.flat_map(|(node, statistics)| {
+        let node = roster.name_of(*node);
+        statistics.clients.iter().map(move |client| SiteClient { client: client.clone(), node: node.clone() })
+    });
+    (servers, clients.collect())
 }

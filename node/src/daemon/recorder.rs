@@ -7,7 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{Components, HOURS_SHOWN};
+use super::Components;
+use super::site_reports::REPORT_TIMEOUT;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::Timestamp;
 use crate::os::tasks;
@@ -25,6 +26,10 @@ const SAMPLES_PER_WRITE: u32 = 150;
 
 /// The number of samples between exchanges of traffic totals with a peer.
 const SAMPLES_PER_EXCHANGE: u32 = 30;
+
+/// The number of peers whose statistics are copied at each exchange. If a node crashes, its traffic since the last copy
+/// is missing from the site's charts until it returns.
+const PEERS_PER_EXCHANGE: usize = 8;
 
 /// This node's traffic history and the traffic totals of all nodes in the site, together with their files.
 pub(super) struct Recorder {
@@ -145,8 +150,8 @@ impl Components {
         self.recorder.with_history(|history| history.recent(TimeSpan::Hour, self.clock.wall_time()))
     }
 
-    pub(super) fn own_hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
-        self.recorder.with_history(|history| history.hourly_totals(self.clock.wall_time(), HOURS_SHOWN))
+    pub(super) fn own_hours(&self, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
+        self.recorder.with_history(|history| history.hourly_totals(self.clock.wall_time(), hours))
     }
 }
 
@@ -160,11 +165,7 @@ pub(super) async fn record_periodically(components: Arc<Components>, mut stoppin
             _ = stopping.wait_for(|stop| *stop) => return,
         }
         components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic());
-        components.departed.observe_members(
-            &components.site.status().members,
-            |node| components.site.has_left(node),
-            components.clock.now(),
-        );
+        components.update_roster();
         if components.events.listener_count() > 0 {
             components.refresh_reports().await;
             components.events.broadcast(|| pages::snapshot(&*components));
@@ -180,8 +181,12 @@ pub(super) async fn record_periodically(components: Arc<Components>, mut stoppin
         }
         looks += 1;
         if looks.is_multiple_of(SAMPLES_PER_EXCHANGE) {
-            components.exchange_totals(1).await;
+            tokio::join!(
+                components.exchange_totals(1),
+                components.exchange_records(PEERS_PER_EXCHANGE, REPORT_TIMEOUT, false)
+            );
         }
+        components.save_site_records(looks.is_multiple_of(SAMPLES_PER_WRITE)).await;
         if looks.is_multiple_of(SAMPLES_PER_WRITE) {
             components.recorder.write().await;
             components.save_statistics().await;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::operations::FileHistory;
+use super::site_records::EXCHANGE_QUERY;
 use super::{Components, peers};
 use crate::os::clock::Timestamp;
 use crate::os::entropy;
@@ -20,13 +21,17 @@ use crate::telemetry::history::{Series, TimeSpan, TotalsByNode, TrafficTotals};
 use crate::telemetry::status::Report;
 
 /// How long a status request waits for reports from peers.
-const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
+pub(super) const REPORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Reports younger than this are reused instead of being requested again.
 const REUSE_AGE_MAX: Duration = Duration::from_millis(1500);
 
 /// Reports older than this are discarded.
 const AGE_MAX: Duration = Duration::from_secs(10);
+
+/// The number of hours in a report, which older nodes display, and in the month that this node displays.
+const REPORTED_HOURS: usize = 24;
+const MONTH_HOURS: usize = 31 * 24;
 
 /// The query for a peer's current report. The full traffic history is queried separately, by the name of its span.
 const REPORT_QUERY: &str = "now";
@@ -80,7 +85,10 @@ impl Components {
         if looked.is_some_and(|looked| looked.elapsed() < REUSE_AGE_MAX) {
             return;
         }
-        let reports: Vec<(NodeId, NodeReport)> = self.query_all(REPORT_QUERY).await;
+        let (reports, ()) = tokio::join!(
+            self.query_all::<NodeReport>(REPORT_QUERY),
+            self.exchange_records(usize::MAX, REPORT_TIMEOUT, false)
+        );
         *looked = Some(Instant::now());
         for (node, reports) in &reports {
             self.recorder.merge_peer_totals(&reports.counted, self.clock.wall_time());
@@ -98,47 +106,67 @@ impl Components {
         // Save the totals before they are displayed, so that they do not appear to decrease after a crash.
         self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
         self.recorder.save_if_changed().await;
+        self.save_site_records(false).await;
+        let clients = self.status().site_clients().iter().filter_map(|(_, client)| client.name.parse().ok()).collect();
+        self.host_names.refresh(clients).await;
     }
 
     /// Exchanges the table of traffic totals with up to `nodes` randomly chosen peers.
     pub(super) async fn exchange_totals(&self, nodes: usize) {
         let counts = self.recorder.counts_by_node();
         let Ok(query) = serde_json::to_string(&counts).map(|counts| format!("{TOTALS_QUERY}{counts}")) else { return };
-        let mut members = self.site.status().members;
-        members.retain(|member| member.connected);
-        members.sort_by_cached_key(|_| entropy::random_bytes());
-        members.truncate(nodes);
-        let reports: Vec<(NodeId, TotalsByNode)> = self.query_peer(members, &query, REPORT_TIMEOUT).await;
+        let members = self.random_peers(nodes);
+        let reports: Vec<(NodeId, TotalsByNode)> = self.query_peers(members, &query, REPORT_TIMEOUT).await;
         reports.iter().for_each(|(_, counts)| self.recorder.merge_peer_totals(counts, self.clock.wall_time()));
     }
 
-    /// Returns the transfer rates over `span`, summed over all nodes.
+    /// Returns up to `count` randomly chosen peers that are connected.
+    pub(super) fn random_peers(&self, count: usize) -> Vec<MemberStatus> {
+        let mut members = self.site.status().members;
+        members.retain(|member| member.connected);
+        members.sort_by_cached_key(|_| entropy::random_bytes());
+        members.truncate(count);
+        members
+    }
+
+    /// Adds the rates that `peers` reported to `own`, and the recorded rates of all other nodes.
+    fn add_peer_series(&self, mut own: Series, span: TimeSpan, peers: &[(NodeId, Series)]) -> Series {
+        peers.iter().for_each(|(_, series)| own.add(series));
+        for (node, statistics) in self.site_records.statistics.lock().iter() {
+            if peers.iter().all(|(peer, _)| peer != node) {
+                own.add(&statistics.traffic.series(span, self.clock.wall_time()));
+            }
+        }
+        own
+    }
+
+    /// Returns the transfer rates over `span`, summed over all nodes, including those that are down.
     pub(super) async fn site_series(&self, span: TimeSpan) -> Series {
-        let mut all = self.own_series(span);
-        let others: Vec<(NodeId, Series)> = self.query_all(span.name()).await;
-        others.iter().for_each(|(_, series)| all.add(series));
-        all
+        let peers = self.query_all(span.name()).await;
+        self.add_peer_series(self.own_series(span), span, &peers)
     }
 
     /// Returns the transfer rates in the two most recent intervals, summed over all nodes.
     pub(super) fn site_recent(&self) -> Series {
-        let mut all = self.own_recent();
-        self.site_reports
-            .lock_reports()
-            .values()
-            .filter_map(|(_, reports)| reports.recent.as_ref())
-            .for_each(|series| all.add(series));
-        all
+        let peers: Vec<_> = (self.site_reports.lock_reports().iter())
+            .filter_map(|(node, (_, report))| Some((*node, report.recent.clone()?)))
+            .collect();
+        self.add_peer_series(self.own_recent(), TimeSpan::Hour, &peers)
     }
 
-    /// Returns the hourly traffic totals of the whole site, newest first.
+    /// Returns the hourly traffic totals of the whole site for the last month, newest first.
     pub(super) fn site_hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
-        let mut all: BTreeMap<Timestamp, TrafficTotals> = self.own_hours().into_iter().collect();
-        for (at, sums) in self.site_reports.lock_reports().values().flat_map(|(_, reports)| &reports.hours) {
-            let sum = all.entry(*at).or_default();
-            *sum = sum.plus(sums);
+        self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
+        let mut all: BTreeMap<Timestamp, TrafficTotals> = self.own_hours(MONTH_HOURS).into_iter().collect();
+        let (statistics, reports) = (self.site_records.statistics.lock(), self.site_reports.lock_reports());
+        let recorded = statistics.values().flat_map(|statistics| statistics.traffic.hourly_totals());
+        // Older nodes share no statistics, but report their last day.
+        let unrecorded = reports.iter().filter(|(node, _)| !statistics.contains_key(*node));
+        for (at, sums) in recorded.chain(unrecorded.flat_map(|(_, (_, report))| report.hours.iter().copied())) {
+            let sum = all.entry(at).or_default();
+            *sum = sum.plus(&sums);
         }
-        all.into_iter().rev().take(super::HOURS_SHOWN).collect()
+        all.into_iter().rev().collect()
     }
 
     /// Queries all peers for their data on the files that match `name`. Each result is paired with the peer's
@@ -146,12 +174,15 @@ impl Components {
     pub(super) async fn peer_file_histories(&self, name: &str) -> Vec<(String, Vec<FileHistory>)> {
         let members = self.site.status().members;
         let names: BTreeMap<NodeId, String> = members.iter().map(|it| (it.node, peers::member_name(it))).collect();
-        let known = self.query_peer(members, &format!("{WHY_QUERY}{name}"), WHY_TIMEOUT).await;
+        let known = self.query_peers(members, &format!("{WHY_QUERY}{name}"), WHY_TIMEOUT).await;
         known.into_iter().filter_map(|(node, known)| Some((names.get(&node)?.clone(), known))).collect()
     }
 
     /// Responds to a report query from a peer. Returns `None` if the query is unknown or fails.
     pub(super) async fn respond_to_query(&self, query: &str) -> Option<String> {
+        if let Some(json) = query.strip_prefix(EXCHANGE_QUERY) {
+            return self.respond_to_exchange(json);
+        }
         if let Some(name) = query.strip_prefix(WHY_QUERY) {
             return serde_json::to_string(&self.file_histories(name).await.ok()?).ok();
         }
@@ -165,24 +196,28 @@ impl Components {
             self.recorder.merge_peer_totals(&serde_json::from_str(counts).ok()?, self.clock.wall_time());
             return serde_json::to_string(&self.recorder.counts_by_node()).ok();
         }
-        let report = || NodeReport {
+        if query != REPORT_QUERY {
+            return self.respond_to_list_query(query).await;
+        }
+        let status = self.status();
+        let report = NodeReport {
             report: Report {
                 history: self.recorder.own_totals(self.clock.wall_time()),
-                ..Report::from_status(self.status(), self.health())
+                ..Report::from_status(status, self.health())
             },
-            hours: self.own_hours(),
+            hours: self.own_hours(REPORTED_HOURS),
             recent: Some(self.own_recent()),
             counted: self.recorder.counts_by_node(),
         };
-        (query == REPORT_QUERY).then(report).and_then(|report| serde_json::to_string(&report).ok())
+        serde_json::to_string(&report).ok()
     }
 
     /// Sends a query to all connected peers, and returns the responses that arrive in time and can be parsed.
     async fn query_all<T: for<'a> Deserialize<'a>>(&self, query: &str) -> Vec<(NodeId, T)> {
-        self.query_peer(self.site.status().members, query, REPORT_TIMEOUT).await
+        self.query_peers(self.site.status().members, query, REPORT_TIMEOUT).await
     }
 
-    async fn query_peer<T: for<'a> Deserialize<'a>>(
+    pub(super) async fn query_peers<T: for<'a> Deserialize<'a>>(
         &self,
         members: Vec<MemberStatus>,
         query: &str,

@@ -1,58 +1,79 @@
-//! Saves package popularity and client statistics across restarts, in two files that are written along with the traffic
-//! history. If the files are lost, both statistics just start again from zero.
+//! Saves package popularity and the statistics by client and by server across restarts, in files that are written along
+//! with the traffic history. If a file is lost, its statistics just start again from zero.
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
+
+use imirror_protocol::NodeId;
+use serde::{Deserialize, Serialize};
 
 use super::Components;
+use crate::content::KeyHash;
 use crate::os::tasks;
+use crate::telemetry::status::ServerSavings;
 
-/// The maximum size of either file, in bytes. A larger file is ignored.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
+/// The maximum size of a file, in bytes. A larger file is ignored.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// The names of the files in the state directory.
+const NAMES_FILE: &str = "names";
+const CLIENTS_FILE: &str = "clients";
+const SERVED_FILE: &str = "served";
+
+/// The content of [`SERVED_FILE`].
+#[derive(Serialize, Deserialize)]
+struct ServedStatistics {
+    /// A cloned machine gets a new identity. It ignores `servers`, which the site counts under the former one.
+    node: NodeId,
+    servers: Vec<ServerSavings>,
+    /// The most recently requested object of each package.
+    latest_objects: Vec<(String, KeyHash)>,
+}
 
 impl Components {
-    fn names_file(&self) -> PathBuf {
-        self.config.state_dir.join("names")
-    }
-
-    fn clients_file(&self) -> PathBuf {
-        self.config.state_dir.join("clients")
-    }
-
-    /// Restores the package popularity and the client statistics that an earlier run saved.
+    /// Restores the statistics that an earlier run saved.
     pub(super) async fn restore_statistics(&self) {
-        let (names, clients) = (self.names_file(), self.clients_file());
-        let recalled = tasks::run_blocking("recall names", move || {
-            let names =
-                read_state_file(&names).and_then(|bytes| postcard::from_bytes::<Vec<(String, u32)>>(&bytes).ok());
-            let clients = read_state_file(&clients).and_then(|bytes| serde_json::from_slice(&bytes).ok());
-            (names, clients)
+        let dir = self.config.state_dir.clone();
+        let recalled = tasks::run_blocking("read the statistics", move || {
+            let read = |name: &str| read_state_file(&dir.join(name)).unwrap_or_default();
+            let names = postcard::from_bytes(&read(NAMES_FILE)).unwrap_or_default();
+            let clients = serde_json::from_slice(&read(CLIENTS_FILE)).unwrap_or_default();
+            (names, clients, serde_json::from_slice::<ServedStatistics>(&read(SERVED_FILE)).ok())
         });
-        let Ok((names, clients)) = recalled.await else { return };
-        self.site.restore_names(names.unwrap_or_default());
-        self.telemetry.restore_clients(clients.unwrap_or_default());
+        let Ok((names, clients, served)) = recalled.await else { return };
+        self.site.restore_names(names);
+        self.telemetry.restore_clients(clients);
+        if let Some(served) = served.filter(|served| served.node == self.identity.node) {
+            self.telemetry.restore_servers(served.servers);
+            self.site.restore_latest_objects(served.latest_objects);
+        }
     }
 
-    pub(super) async fn save_statistics(self: &Arc<Self>) {
-        let (names_file, names) = (self.names_file(), self.site.local_name_counts());
-        let (clients_file, clients) = (self.clients_file(), self.telemetry.clients());
-        let write = move || {
-            replace_state_file(&names_file, &postcard::to_allocvec(&names).map_err(io::Error::other)?)?;
-            replace_state_file(&clients_file, &serde_json::to_vec(&clients)?)
+    pub(super) async fn save_statistics(&self) {
+        let (dir, names, clients) =
+            (self.config.state_dir.clone(), self.site.local_name_counts(), self.telemetry.clients());
+        let served = ServedStatistics {
+            node: self.identity.node,
+            servers: self.telemetry.servers_of_all_runs(),
+            latest_objects: self.site.latest_objects(),
         };
-        if let Ok(Err(error)) = tasks::run_blocking("write names", write).await {
+        let write = move || {
+            replace_state_file(&dir.join(NAMES_FILE), &postcard::to_allocvec(&names).map_err(io::Error::other)?)?;
+            replace_state_file(&dir.join(CLIENTS_FILE), &serde_json::to_vec(&clients)?)?;
+            replace_state_file(&dir.join(SERVED_FILE), &serde_json::to_vec(&served)?)
+        };
+        if let Ok(Err(error)) = tasks::run_blocking("write the statistics", write).await {
             tracing::warn!(%error, "cannot save the package and client statistics");
         }
     }
 }
 
-fn read_state_file(file: &Path) -> Option<Vec<u8>> {
+pub(super) fn read_state_file(file: &Path) -> Option<Vec<u8>> {
     fs::metadata(file).is_ok_and(|file| file.len() <= FILE_BYTES_MAX).then(|| fs::read(file).ok())?
 }
 
-fn replace_state_file(file: &Path, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn replace_state_file(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = file.with_extension("new");
     fs::write(&new, bytes)?;
     fs::rename(new, file)

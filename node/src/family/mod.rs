@@ -10,9 +10,11 @@ mod by_digest;
 mod classify;
 mod containers;
 mod deb;
+mod display_name;
 pub(crate) mod images;
 pub(crate) mod listing;
 mod magic;
+mod name_pattern;
 mod naming;
 mod ostree;
 pub(crate) mod package;
@@ -32,10 +34,12 @@ pub use classify::{
     Class, Classification, ExpectedContent, VersionSelector, cache_key, checksum_file_url, classify, is_checksum_file,
 };
 use classify::{Installer, PathMatch};
+pub use display_name::{display_name, project_name};
 pub use imirror_common::registry::{RegistryPath, ResourceKind};
 use listing::RepositoryDirs;
 pub use listing::{Listing, by_hash};
 pub use magic::{has_plausible_start, is_html};
+pub use name_pattern::NamePattern;
 pub use naming::{has_version, package_name, package_name_from_path};
 pub use ostree::is_libostree;
 pub use package::{ExpectedChecksum, Package, Relations};

@@ -33,8 +33,13 @@ impl Timestamp {
 
     /// Formats the timestamp in the local time zone, to the minute: `2026-11-01 09:43`.
     pub fn local_minute(self) -> String {
+        self.format_local("%Y-%m-%d %H:%M")
+    }
+
+    /// Formats the timestamp in the local time zone. `format` must be a valid `strftime` format.
+    pub fn format_local(self, format: &str) -> String {
         let zoned = jiff::Timestamp::from_millisecond(i64::try_from(self.0).unwrap_or(0)).unwrap_or_default();
-        zoned.to_zoned(jiff::tz::TimeZone::system()).strftime("%Y-%m-%d %H:%M").to_string()
+        zoned.to_zoned(jiff::tz::TimeZone::system()).strftime(format).to_string()
     }
 
     /// Returns the number of whole seconds since 1970-01-01 UTC.

@@ -314,7 +314,6 @@ impl Proxy {
         {
             return None;
         }
-        self.services().store.touch(&hot.entry, self.services().clock.now());
         let reply = self.stored_response(request, hot.entry.clone(), hot.blob.clone(), Outcome::Hit);
         // Skip the fast path for a URL whose content depends on the client's metadata.
         if request.line.is_some()

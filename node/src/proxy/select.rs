@@ -49,6 +49,7 @@ impl Proxy {
     ) -> ProxyResponse {
         let outcome = if outcome == Outcome::Hit && blob.in_memory() { Outcome::MemoryHit } else { outcome };
         let now = self.services().clock.now();
+        self.services().store.record_hit(&entry, now);
         let age = rules::current_age(&entry.head.headers, entry.confirmed_at(), now).as_secs();
         let mut headers = content_headers(
             &entry.head,

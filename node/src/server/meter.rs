@@ -173,6 +173,10 @@ impl Drop for ResponseMeter {
                 self.bytes,
             );
         }
+        if self.ended && self.fault.is_none() && self.status.as_u16() < 400 {
+            let (now, url) = (service.clock.now(), self.target.as_str());
+            service.telemetry.record_recent_request(now, url, self.subject, self.outcome, self.bytes);
+        }
         let (Some(line), Some(log)) = (&self.line, service.telemetry.access_log()) else { return };
         log.write(&AccessRecord {
             finished: service.clock.wall_time(),

@@ -16,6 +16,7 @@ pub mod page;
 pub mod pages;
 pub mod peer;
 mod pipeline;
+pub mod queries;
 pub mod redirected;
 mod routes;
 pub mod setup;

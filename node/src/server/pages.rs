@@ -14,7 +14,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 use super::events::EventBroadcaster;
 use super::lists::SiteNodes;
-use super::page::{self, View};
+use super::page::{self, LivePage, View};
+use super::queries::{form_parameter, parse_list_query};
 use super::{binary, setup};
 use crate::cluster::site_keys::SiteKeys;
 use crate::content::Url;
@@ -24,7 +25,8 @@ use crate::repository::Repository;
 use crate::repository::metalink::RepomdVersion;
 use crate::telemetry::history::{Series, TimeSpan, TrafficTotals};
 use crate::telemetry::status::{
-    DrainProgress, Explanation, Health, ImportProgress, Lookup, Prefetch, PurgeSummary, Status, VerifyProgress,
+    DrainProgress, Explanation, FileListing, Health, ImportProgress, ListQuery, Lookup, Prefetch, PurgeSummary,
+    RemovedNode, Status, VerifyProgress,
 };
 use imirror_common::site_key::SiteKey;
 
@@ -40,7 +42,7 @@ pub trait Operations: Send + Sync {
     fn series(&self, span: TimeSpan) -> BoxFuture<'_, Series>;
     /// Returns the most recent traffic rates in the one-hour series.
     fn recent_series(&self) -> Series;
-    /// Returns the site's traffic per hour, newest first.
+    /// Returns the site's traffic in each hour of the last month, newest first.
     fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)>;
     /// Returns the event broadcaster for the web UI.
     fn events(&self) -> &EventBroadcaster;
@@ -70,6 +72,10 @@ pub trait Operations: Send + Sync {
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>>;
     /// Finds the files that match a package name, file name or URL, and reports how they were served.
     fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>>;
+    /// Lists the repository content that the nodes of the site have cached.
+    fn list_files(&self, query: ListQuery) -> BoxFuture<'_, Result<FileListing, Fault>>;
+    /// Takes the node with this name, address or ID off the site's list. `None` stands for this node.
+    fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>>;
     /// Returns the Squid store ID for each URL, or `None` if it is the URL itself.
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
     /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
@@ -100,6 +106,8 @@ pub trait Operations: Send + Sync {
 pub enum Audience<'a> {
     /// A user of the control socket. Only these requests can make changes.
     Operator,
+    /// Any user of this machine, through the public socket. These users see what the web UI shows.
+    LocalUser,
     /// A network client that reached this node at this `HOST:PORT`.
     Client(&'a str),
 }
@@ -114,46 +122,61 @@ pub async fn respond(
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let reads = method == Method::GET || method == Method::HEAD;
     let trusted = reader == Audience::Operator;
-    if reads && matches!(path, "/" | "/-" | "/-/" | "/-/api/status") {
+    let is_local = trusted || reader == Audience::LocalUser;
+    if let Some(page) = LivePage::at_path(path) {
+        if !reads {
+            return method_not_allowed("GET, HEAD", READ_ONLY_PAGE);
+        }
         operations.refresh_site_reports().await;
+        return html_response(with_view(operations, |view| page.render(view)));
     }
     match path {
-        "/" | "/-" | "/-/" if reads => html_response(with_view(operations, page::overview_page)),
         "/-/clients" if reads => {
             let status = operations.status();
             let address = match reader {
-                Audience::Operator => &status.node.address,
+                Audience::Operator | Audience::LocalUser => &status.node.address,
                 Audience::Client(address) => address,
             };
             let (binaries, site_key) = (binary::describe().await.ok(), operations.site_key().to_string());
-            html_response(page::clients_page(
-                &status,
-                address,
-                &setup::checked_command(address, binaries.as_ref(), &site_key),
-            ))
+            let checked_command = |address: &str| setup::checked_command(address, binaries.as_ref(), &site_key);
+            html_response(page::setup_page(&status, address, checked_command, operations.now()))
         }
         "/-/why" if reads => {
-            let name =
-                query.strip_prefix("name=").map(|name| percent_decode(&name.replace('+', " "))).unwrap_or_default();
-            let why = match name.trim() {
+            let name = form_parameter(query, "name").unwrap_or_default();
+            let explanation = match name.as_str() {
                 "" => Ok(Explanation::default()),
-                name => operations.explanation_for(name.into()).await.map(Explanation::without_clients),
+                name => operations.explanation_for(name.into()).await.map(Explanation::for_public),
             };
-            html_response(page::explanation_page(&operations.status(), &name, &why, operations.now()))
+            html_response(page::explanation_page(&operations.status(), &name, &explanation, operations.now()))
         }
+        "/-/files" if reads => {
+            let (listing, query) = (list_files(operations, query).await, parse_list_query(query).unwrap_or_default());
+            html_response(page::files_page(&operations.status(), &query, &listing, operations.now()))
+        }
+        "/-/api/list" if reads => json_result(list_files(operations, query).await),
         "/-/api/history" if reads => match query.strip_prefix("span=").and_then(TimeSpan::from_name) {
             Some(span) => json_response(&operations.series(span).await),
             None => {
                 text_response(StatusCode::BAD_REQUEST, "text/plain", "Invalid span. Use span=hour, days or month.\n")
             }
         },
-        "/-/api/status" if reads => json_response(&operations.status()),
+        "/-/api/status" if reads => {
+            operations.refresh_site_reports().await;
+            json_response(&operations.status())
+        }
         "/-/api/health" if reads => json_response(&operations.health()),
         "/-/metrics" if reads => text_response(StatusCode::OK, "text/plain; version=0.0.4", operations.metrics()),
         "/-/health" if reads => health_response(&operations.health()),
         "/-/api/program" if reads && trusted => json_result(binary::describe().await),
-        "/-/api/lookup" if reads && trusted => json_result(operations.lookup(percent_decode(query)).await),
-        "/-/api/why" if reads && trusted => json_result(operations.explanation_for(percent_decode(query)).await),
+        "/-/api/lookup" if reads && is_local => json_result(operations.lookup(percent_decode(query)).await),
+        "/-/api/why" if reads && is_local => {
+            let explanation = operations.explanation_for(percent_decode(query)).await;
+            json_result(if trusted { explanation } else { explanation.map(Explanation::for_public) })
+        }
+        "/-/api/remove-node" if method == Method::POST && trusted => {
+            let node = (query != "self").then(|| form_parameter(query, "node").unwrap_or_default());
+            json_result(operations.remove_node(node).await)
+        }
         "/-/api/store-ids" if reads => {
             json_response(&operations.store_ids(query.split('&').map(percent_decode).collect()))
         }
@@ -181,12 +204,18 @@ pub async fn respond(
             Some(drain) => json_response(&drain),
             None => text_response(StatusCode::NOT_FOUND, "text/plain", "The node is not being drained.\n"),
         },
-        "/" | "/-" | "/-/" | "/-/clients" | "/-/why" | "/-/api/status" | "/-/api/store-ids" | "/-/api/history"
-        | "/-/api/health" | "/-/metrics" | "/-/health" => {
-            method_not_allowed("GET, HEAD", "This page supports only GET and HEAD.\n")
+        "/-/clients" | "/-/files" | "/-/api/list" | "/-/why" | "/-/api/status" | "/-/api/store-ids"
+        | "/-/api/history" | "/-/api/health" | "/-/metrics" | "/-/health" => {
+            method_not_allowed("GET, HEAD", READ_ONLY_PAGE)
         }
         _ => text_response(StatusCode::NOT_FOUND, "text/plain", "Page not found. The web UI is at /-/\n"),
     }
+}
+
+const READ_ONLY_PAGE: &str = "This page supports only GET and HEAD.\n";
+
+async fn list_files(operations: &dyn Operations, query: &str) -> Result<FileListing, Fault> {
+    operations.list_files(parse_list_query(query)?).await
 }
 
 /// The path of the event stream.
@@ -219,7 +248,8 @@ pub fn snapshot(operations: &dyn Operations) -> String {
 }
 
 fn with_view(operations: &dyn Operations, show: impl FnOnce(&View<'_>) -> String) -> String {
-    let (status, health, hours) = (operations.status(), operations.health(), operations.hourly_traffic());
+    // Read the hours first, so that they never add up to more than the totals in the status.
+    let (hours, status, health) = (operations.hourly_traffic(), operations.status(), operations.health());
     show(&View { status: &status, health: &health, hours: &hours, now: operations.now() })
 }
 
@@ -383,7 +413,16 @@ pub(super) mod tests {
             let reason = Reason { at, url: request.url.clone(), why: "not stored: <private>".into() };
             let found = vec![ExplainedFile { now, requests: vec![request], reasons: vec![reason] }];
             let is_known = name == "vlc";
-            Box::pin(async move { Ok(Explanation { name, found: if is_known { found } else { vec![] }, more: 0 }) })
+            Box::pin(async move {
+                Ok(Explanation { name, found: if is_known { found } else { vec![] }, ..Explanation::default() })
+            })
+        }
+        fn list_files(&self, _: ListQuery) -> BoxFuture<'_, Result<FileListing, Fault>> {
+            Box::pin(std::future::ready(Ok(FileListing::default())))
+        }
+        fn remove_node(&self, _: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>> {
+            self.changes.fetch_add(1, Ordering::Relaxed);
+            Box::pin(std::future::ready(Ok(RemovedNode::default())))
         }
         fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>> {
             urls.into_iter().map(|url| url.strip_prefix('+').map(ToOwned::to_owned)).collect()
@@ -443,6 +482,9 @@ pub(super) mod tests {
             ("/", "<!doctype html>"),
             ("/-/clients", "<!doctype html>"),
             ("/-/why", "<!doctype html>"),
+            ("/-/files", "<!doctype html>"),
+            ("/-/site", "<!doctype html>"),
+            ("/-/api/list", "{\"files\":"),
             ("/-/api/history?span=hour", "{\"start\":"),
             ("/-/api/status", "{\"node\":{\"name\":\"lab1\""),
             ("/-/api/health", "{\"degraded\":[]"),
@@ -455,6 +497,7 @@ pub(super) mod tests {
         }
         for (method, path) in [
             ("POST", "/-/api/purge?x"),
+            ("POST", "/-/api/remove-node?self"),
             ("POST", "/-/api/verify"),
             ("GET", "/-/api/verify"),
             ("POST", "/-/api/prefetch"),
@@ -467,6 +510,10 @@ pub(super) mod tests {
             ("GET", "/-/api/lookup?x"),
             ("GET", "/-/api/why?x"),
         ] {
+            if !path.contains("lookup") && !path.contains("why") {
+                let response = respond(&node, &method.parse().unwrap(), path, Audience::LocalUser).await;
+                assert_eq!(response.status(), 404, "{path}");
+            }
             assert_eq!(send_request(&node, method, path, false).await.0, 404, "{path}");
         }
         assert_eq!(node.changes.load(Ordering::Relaxed), 0);

@@ -257,6 +257,27 @@ impl Index {
         Ok(page)
     }
 
+    /// Calls `each` with up to `most` encoded entries in key order, starting at `from`. Returns the key at which to
+    /// continue. Pending changes are ignored, and checksums are not verified.
+    pub(super) fn read_encoded_page(
+        &self,
+        from: KeyHash,
+        most: usize,
+        mut each: impl FnMut(&[u8]),
+    ) -> Result<Option<KeyHash>, Fault> {
+        self.with_read_transaction(|read| {
+            let entries = read.open_table(ENTRIES_TABLE)?;
+            for (i, item) in entries.range::<&[u8; 16]>(&from.0..)?.enumerate() {
+                let (key, value) = item?;
+                if i == most {
+                    return Ok(Some(KeyHash(*key.value())));
+                }
+                each(value.value());
+            }
+            Ok(None)
+        })
+    }
+
     fn with_read_transaction<T>(
         &self,
         mut work: impl FnMut(&ReadTransaction) -> Result<T, redb::Error>,

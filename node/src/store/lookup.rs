@@ -37,7 +37,7 @@ impl Store {
         let store = self.clone();
         let found = run_blocking("look up", move || store.0.index.look_up(&key)).await?;
         if let Some(entry) = &found {
-            self.touch(entry, self.0.clock.now());
+            self.record_lookup(entry, self.0.clock.now());
         }
         Ok(found)
     }
@@ -69,7 +69,23 @@ impl Store {
         }
     }
 
-    /// Records that an entry was requested.
+    /// Records that an entry was read from the index, which protects it from eviction but is not a hit.
+    fn record_lookup(&self, entry: &Arc<Entry>, now: Timestamp) {
+        let unwritten = self.lock_touched().get(&entry.key).filter(|known| known.object == entry.object).cloned();
+        entry.uses.fetch_max(unwritten.map_or(0, |known| known.use_count()), Ordering::Relaxed);
+        if now.since(Timestamp(entry.used_at.swap(now.0, Ordering::Relaxed))) > TOUCH_INTERVAL {
+            self.record_touched(entry);
+        }
+    }
+
+    /// Records that a client was served from an entry.
+    pub fn record_hit(&self, entry: &Arc<Entry>, now: Timestamp) {
+        entry.touch(now);
+        self.record_touched(entry);
+    }
+
+    /// Like [`Self::record_hit`] for an entry that has had a hit before. It takes no lock while the entry is in constant
+    /// use.
     pub fn touch(&self, entry: &Arc<Entry>, now: Timestamp) {
         let written = entry.used_at();
         entry.touch(now);

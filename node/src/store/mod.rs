@@ -52,6 +52,7 @@ mod ranges;
 mod refill;
 mod removal;
 mod scrub;
+mod summaries;
 #[cfg(test)]
 mod tests;
 mod walk;
@@ -78,6 +79,7 @@ pub use hot::HotObject;
 pub use index::UsageCategory;
 pub use object::{Entry, Head, ObjectId, ObjectPlan};
 pub use partial::{PartialObject, WRITE_MAX};
+pub use summaries::EntrySummary;
 pub use walk::VerifyReport;
 
 use crate::config::CacheSize;

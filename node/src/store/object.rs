@@ -129,7 +129,8 @@ impl Entry {
     }
 }
 
-/// The stored format of an entry, version 1. Adding a field requires a new format version.
+/// The stored format of an entry, version 1. Adding a field requires a new format version. `summaries.rs`
+/// reads the same format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EntryOnDisk {
     pub(super) url: String,

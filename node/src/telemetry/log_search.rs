@@ -21,14 +21,14 @@ const FOUND_MAX: usize = 200;
 /// Lines with more bytes than this are skipped, because the node does not write such long lines.
 const LINE_MAX: usize = 16 * 1024;
 
-/// Returns the most recent requests whose log line contains `part` and whose URL satisfies `wanted`, newest first.
-/// `files` must be ordered from oldest to newest. Blocks on the disk.
+/// Returns the most recent requests whose log line contains `part` in any letter case and whose URL satisfies `wanted`,
+/// newest first. `files` must be ordered from oldest to newest. Blocks on the disk.
 pub(super) fn search(files: &[&Path], part: &str, wanted: impl Fn(&str) -> bool) -> Vec<Request> {
-    let mut found = VecDeque::new();
+    let (mut found, part) = (VecDeque::new(), part.to_ascii_lowercase());
     for file in files {
         // Errors are ignored, because the rotated file may not exist.
         let _ = each_line(file, |line| {
-            let request = Some(line).filter(|line| line.contains(part)).and_then(parse_line);
+            let request = Some(line).filter(|line| line.to_ascii_lowercase().contains(&part)).and_then(parse_line);
             if let Some(request) = request.filter(|request| wanted(&request.url)) {
                 found.push_front(request);
                 found.truncate(FOUND_MAX);

@@ -63,6 +63,12 @@ fn write_info_metrics(page: &mut MetricsPage, status: &Status, health: &Health) 
         status.site.nodes.iter().filter(|n| n.state == "alive").count(),
     );
     page.write_value(
+        "imirror_site_nodes_down",
+        "gauge",
+        "Nodes of the site that are stopped or missing.",
+        status.site.down.len(),
+    );
+    page.write_value(
         "imirror_degraded",
         "gauge",
         "Number of problems that currently degrade the node.",

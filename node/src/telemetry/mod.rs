@@ -11,9 +11,11 @@ mod log_search;
 pub mod metrics;
 pub mod outcome;
 pub mod reasons;
+mod recent_requests;
 pub mod redaction;
 mod savings;
 pub mod status;
+pub mod text;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,9 +29,10 @@ use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use counter::{Counter, LabelCounter, Metric};
 use failures::RecentFailures;
+use recent_requests::RecentRequests;
 pub use savings::ClientSetup;
 use savings::Savings;
-use status::{Client, Failure, RefusedClient, ServerSavings};
+use status::{Client, Failure, RecentRequest, RefusedClient, ServerSavings};
 
 /// The access log record of a finished request.
 #[derive(Debug, Clone)]
@@ -123,6 +126,7 @@ pub struct Telemetry {
     icp_refused: LabelCounter,
     savings: Savings,
     recent_failures: RecentFailures,
+    recent_requests: RecentRequests,
     access_log: Option<AccessLog>,
 }
 
@@ -179,6 +183,7 @@ impl Telemetry {
             ),
             savings: Savings::default(),
             recent_failures: RecentFailures::default(),
+            recent_requests: RecentRequests::default(),
             access_log,
         })
     }
@@ -202,6 +207,7 @@ impl Telemetry {
             icp_refused,
             savings: _,
             recent_failures: _,
+            recent_requests: _,
             access_log: _,
         } = self;
         [
@@ -270,6 +276,26 @@ impl Telemetry {
     /// Returns the upstream servers whose content accounts for the most bytes served.
     pub fn servers(&self) -> Vec<ServerSavings> {
         self.savings.servers()
+    }
+
+    /// Like [`Self::servers`], but the list is longer and includes earlier runs.
+    pub fn servers_of_all_runs(&self) -> Vec<ServerSavings> {
+        self.savings.servers_of_all_runs()
+    }
+
+    /// Restores the result of [`Self::servers_of_all_runs`] that an earlier run saved.
+    pub fn restore_servers(&self, servers: Vec<ServerSavings>) {
+        self.savings.restore_servers(servers);
+    }
+
+    /// Adds a successful request to the live view, unless it is private.
+    pub fn record_recent_request(&self, now: Timestamp, url: &str, subject: Subject, outcome: Outcome, bytes: u64) {
+        self.recent_requests.record(now, url, subject, outcome, bytes);
+    }
+
+    /// Returns the latest requests for repository content, newest first.
+    pub fn recent_requests(&self) -> Vec<RecentRequest> {
+        self.recent_requests.latest()
     }
 
     /// Returns whether content from this upstream server has been served since the node started.

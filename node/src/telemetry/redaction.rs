@@ -6,7 +6,7 @@ pub use imirror_common::privacy::redact;
 
 use super::status::{
     Download, ExplainedFile, Explanation, Failure, Health, ImportProgress, ListedChecksum, Lookup, Member, Prefetch,
-    Prefetcher, Reason, Repo, Report, Request, Root, Site, Status,
+    Prefetcher, Reason, RecentRequest, Repo, Report, Request, Root, Site, Status,
 };
 
 /// A value with text fields that must be redacted before it is displayed or returned by the API.
@@ -55,16 +55,17 @@ macro_rules! hide {
 
 // These are the fields that can contain a URL. A test checks that no field of `Status` or `Health` is missing.
 hide! {
-    Status { site, downloads, repos, helper, errors }
+    Status { site, downloads, repos, helper, errors, recent_requests }
+    RecentRequest { url }
     Site { nodes }
     Member { report }
-    Report { downloads, errors, repos, helper, degraded }
+    Report { downloads, errors, repos, helper, health, recent_requests }
     Download { url }
     Repo { name, upstreams, metalink, roots }
     Root { url }
     Prefetcher { doing, current, missing }
     Failure { what, why }
-    Health { degraded, unreachable }
+    Health { degraded, unreachable, checksum_mismatches }
     Lookup { url, key, download, would, sources, said }
     ListedChecksum { root }
     Prefetch { url, error }
@@ -106,10 +107,13 @@ mod tests {
         status.errors.push(failure);
         status.repos[0].metalink = Some("x".into());
         (status.helper.current, status.helper.missing) = (Some(status.downloads[0].clone()), vec!["x".into()]);
-        let health = Health { degraded: vec!["x".into()], unreachable: vec!["x".into()] };
+        let health =
+            Health { degraded: vec!["x".into()], unreachable: vec!["x".into()], checksum_mismatches: vec!["x".into()] };
+        let outcome = crate::telemetry::Outcome::Hit;
+        status.recent_requests.push(RecentRequest { at: status.node.started, url: "x".into(), outcome, bytes: 1 });
         status.site.nodes[0].report = Some(Report::from_status(status.clone(), health.clone()));
         // These fields never contain a URL. They hold names, IDs, addresses, times, or a hierarchy code with a host.
-        let but = ["node", "id", "name", "address", "state", "source", "at"];
+        let but = ["node", "id", "name", "address", "state", "source", "at", "outcome"];
         let seen = [
             serde_json::to_string(&fill(status, &but).hidden()).unwrap(),
             serde_json::to_string(&fill(health, &but).hidden()).unwrap(),

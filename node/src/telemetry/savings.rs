@@ -17,7 +17,7 @@ const NAMES_MAX: usize = 2048;
 const SERVERS_SHOWN: usize = 20;
 
 /// The maximum number of clients in a report. The same limit applies separately to refused clients.
-const CLIENTS_SHOWN: usize = 200;
+const CLIENTS_SHOWN: usize = 1000;
 
 /// A client that follows the site also sends the probe of a fixed list in some situations. Such a probe is ignored for
 /// this long after a request for the signed list.
@@ -39,6 +39,7 @@ pub(super) struct Savings(Mutex<SavingsTables>);
 struct SavingsTables {
     clients: HashMap<IpAddr, (UsageTotals, Timestamp)>,
     servers: HashMap<Box<str>, UsageTotals>,
+    servers_of_earlier_runs: Vec<ServerSavings>,
     refused: HashMap<IpAddr, (UsageTotals, Timestamp)>,
     /// This is separate from `clients`, because a client also probes nodes from which it downloads nothing.
     setups: HashMap<IpAddr, (ClientSetup, Timestamp)>,
@@ -115,6 +116,7 @@ impl Savings {
             bytes: sums.bytes,
             bytes_saved: sums.saved,
             last_seen: *last,
+            host_name: None,
             follows_site: setup(client).map(|setup| setup.follows_site),
             client_version: setup(client).and_then(|setup| setup.version.clone()),
         };
@@ -132,7 +134,20 @@ impl Savings {
 
     /// Returns the upstream servers whose content accounts for the most bytes served.
     pub(super) fn servers(&self) -> Vec<ServerSavings> {
-        top_entries(&self.0.lock().servers, SERVERS_SHOWN, |name, sums| ServerSavings {
+        self.top_servers(SERVERS_SHOWN)
+    }
+
+    pub(super) fn servers_of_all_runs(&self) -> Vec<ServerSavings> {
+        let current = self.top_servers(NAMES_MAX);
+        ServerSavings::sum_by_name(current.iter().chain(&self.0.lock().servers_of_earlier_runs))
+    }
+
+    pub(super) fn restore_servers(&self, servers: Vec<ServerSavings>) {
+        self.0.lock().servers_of_earlier_runs = servers;
+    }
+
+    fn top_servers(&self, count: usize) -> Vec<ServerSavings> {
+        top_entries(&self.0.lock().servers, count, |name, sums| ServerSavings {
             name: name.to_string(),
             requests: sums.requests,
             bytes: sums.bytes,

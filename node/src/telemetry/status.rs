@@ -1,5 +1,7 @@
 //! The output of `imirror status --json` and `/-/api/status`. The JSON field names are a stable public interface.
 
+mod listing;
+mod members;
 mod results;
 mod site;
 mod why;
@@ -8,8 +10,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::Outcome;
 use super::history::TrafficTotals;
 use crate::os::clock::Timestamp;
+pub use listing::{CachedFile, FileListing, ListOrder, ListQuery};
+pub use members::{DownNode, DownState, MemberDetails, RemovedNode};
 pub use results::{
     DrainProgress, ImportProgress, ListedChecksum, Lookup, Prefetch, PurgeSummary, StoredObject, VerifyProgress,
 };
@@ -43,6 +48,9 @@ pub struct Status {
     /// The configuration line that would allow the refused clients.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub permit: String,
+    /// This node's latest requests for repository content, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recent_requests: Vec<RecentRequest>,
 }
 
 #[cfg(test)]
@@ -86,10 +94,14 @@ impl Status {
                     bytes: 12 << 30,
                     load: 0.25,
                     round_trip_ms: None,
+                    details: MemberDetails::default(),
                     report: None,
                 }],
                 history,
                 gone: vec![],
+                down: vec![],
+                servers: vec![],
+                clients_of_absent_nodes: vec![],
                 neighbours: vec![],
             },
             cache: Cache { objects: 4711, bytes: 12 << 30, limit_bytes: 50 << 30, shares: BTreeMap::new() },
@@ -137,6 +149,7 @@ impl Status {
             clients: vec![],
             refused: vec![],
             permit: String::new(),
+            recent_requests: vec![],
         }
     }
 }
@@ -161,9 +174,18 @@ pub struct Site {
     /// The traffic totals of all nodes, including nodes that have left the site.
     #[serde(default)]
     pub history: PersistentTotals,
-    /// Nodes that were up within the last day but are now missing.
+    /// Nodes that were up within the last day but are now missing. They are also in `down`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gone: Vec<MissingNode>,
+    /// All nodes that are stopped or missing, sorted by name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub down: Vec<DownNode>,
+    /// The traffic of all nodes by upstream server, for the same time as `history.total`, with the most bytes first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub servers: Vec<ServerSavings>,
+    /// The last known clients of the nodes for which `nodes` has no report.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clients_of_absent_nodes: Vec<SiteClient>,
     /// Nodes of other sites on this network.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub neighbours: Vec<Neighbour>,
@@ -213,6 +235,27 @@ pub struct Client {
     /// The version of the client's `imirror` binary, if it has one.
     #[serde(default)]
     pub client_version: Option<String>,
+    /// The name that reverse DNS gives for the address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_name: Option<String>,
+}
+
+impl Client {
+    /// Describes how the client finds its nodes, if that is known.
+    pub fn describe_setup(&self) -> Option<&'static str> {
+        self.follows_site.map(|follows_site| if follows_site { "follows site" } else { "fixed list" })
+    }
+}
+
+/// A finished request in the live view. It deliberately does not identify the client.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecentRequest {
+    #[serde(with = "rfc3339")]
+    pub at: Timestamp,
+    /// The URL without its query string.
+    pub url: String,
+    pub outcome: Outcome,
+    pub bytes: u64,
 }
 
 /// A client that was refused because its network is not allowed.
@@ -240,6 +283,8 @@ pub struct Member {
     /// nodes to which it has no connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round_trip_ms: Option<f64>,
+    #[serde(flatten)]
+    pub details: MemberDetails,
     /// The member's latest report, if it has sent one. It is `None` for the reporting node, whose data is in the
     /// top-level fields of `Status`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -305,6 +350,10 @@ pub struct Download {
 }
 
 impl Download {
+    pub fn is_from_peer(&self) -> bool {
+        self.source.starts_with("SIBLING_HIT/")
+    }
+
     /// Returns the host or node that the download comes from, and a human-readable description of its role.
     /// [`Self::source`] holds the same information as a Squid hierarchy field.
     pub fn origin(&self) -> (&str, &'static str) {
@@ -322,8 +371,7 @@ pub struct PopularPackage {
     pub name: String,
     /// The number of requests for the package, with older requests weighted less.
     pub demand: f64,
-    /// The number of nodes that have the most recently requested version. It is 0 if the package has not been requested
-    /// since the node started.
+    /// The number of running nodes that have the most recently requested version, or 0 if no such node is known.
     #[serde(default)]
     pub copies: u64,
 }
@@ -429,11 +477,15 @@ pub struct Failure {
 
 /// The node's current problems. A degraded node continues to serve clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Health {
     /// The reasons why the node is degraded. The list is empty if the node is healthy.
     pub degraded: Vec<String>,
     /// The upstream hosts that are currently marked as unreachable, each with the reason.
     pub unreachable: Vec<String>,
+    /// The upstream hosts that recently sent content with a wrong checksum or signature, each with the details.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checksum_mismatches: Vec<String>,
 }
 
 /// Serialises timestamps in RFC 3339 format: `2026-11-01T09:43:05.123Z`.

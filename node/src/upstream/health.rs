@@ -72,9 +72,14 @@ impl Upstreams {
         }
     }
 
-    /// Lists the hosts and URLs that are currently avoided or tried last, each with the reason.
+    /// Lists the hosts and URLs that are currently avoided because they failed to respond properly, each with the reason.
     pub fn failing_hosts(&self) -> Vec<(String, Fault)> {
-        self.0.records.faults()
+        self.0.records.faults(|scope| scope != FailureScope::Content)
+    }
+
+    /// Lists the hosts that are tried last because their content did not match a checksum or a signature.
+    pub fn distrusted_hosts(&self) -> Vec<(String, Fault)> {
+        self.0.records.faults(|scope| scope == FailureScope::Content)
     }
 
     /// Probes an unreachable host with exponential backoff until it responds or its record expires. The probe is an

@@ -125,11 +125,13 @@ impl ServerRecords {
         since
     }
 
-    /// Lists all unexpired faults, sorted by name.
-    pub(super) fn faults(&self) -> Vec<(String, Fault)> {
+    /// Lists the unexpired faults whose scope satisfies `is_wanted`, sorted by name.
+    pub(super) fn faults(&self, is_wanted: impl Fn(FailureScope) -> bool) -> Vec<(String, Fault)> {
         let now = self.clock.now();
         let line = |(name, record): (&RecordKey, &ServerRecord)| match &record.reason {
-            ServerState::Fault(fault) if now < record.until => Some((name.1.clone(), fault.clone())),
+            ServerState::Fault(fault) if now < record.until && is_wanted(name.0) => {
+                Some((name.1.clone(), fault.clone()))
+            }
             _ => None,
         };
         let mut faults: Vec<_> = self.table.lock().iter().filter_map(line).collect();
@@ -183,9 +185,9 @@ mod tests {
         records.remove(&(FailureScope::Content, "b:80".into()));
         assert!(records.outage_fault(&host("a:80")).is_none());
         clock.advance(DEFAULT_TTL - Duration::from_secs(1));
-        assert_eq!(records.faults(), [("a:80".to_owned(), refused())]);
+        assert_eq!(records.faults(|_| true), [("a:80".to_owned(), refused())]);
         clock.advance(Duration::from_secs(1));
-        assert!(records.faults().is_empty() && records.get(&(FailureScope::Content, "a:80".into())).is_none());
+        assert!(records.faults(|_| true).is_empty() && records.get(&(FailureScope::Content, "a:80".into())).is_none());
     }
 
     #[test]
@@ -194,7 +196,7 @@ mod tests {
         let silent = Fault::new(Cause::NoResponse { host: "a".into(), waited_ms: 30_000 });
         let is_down = |path: &str| records.record_failure(&a, &silent, &url(path)).is_some();
         assert!(!is_down("/x") && !is_down("/x"), "timeouts for one URL do not mark the host as down");
-        assert!(records.outage_fault(&a).is_none() && records.faults().is_empty());
+        assert!(records.outage_fault(&a).is_none() && records.faults(|_| true).is_empty());
         records.insert(a.clone(), ServerState::Responding, DEFAULT_TTL);
         assert!(!is_down("/y"), "the host has responded in the meantime");
         assert!(is_down("/x"));
@@ -224,7 +226,7 @@ mod tests {
             records.record_failure(&host(&i.to_string()), &refused(), &url("/"));
             clock.advance(Duration::from_millis(1));
         }
-        assert_eq!(records.faults().len(), RECORDS_MAX);
+        assert_eq!(records.faults(|_| true).len(), RECORDS_MAX);
         assert!(records.outage_fault(&host("0")).is_none() && records.outage_fault(&host("1")).is_some());
     }
 }

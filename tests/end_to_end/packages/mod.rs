@@ -294,6 +294,11 @@ impl PackageFixture {
             let message = String::from_utf8_lossy(&output.stderr);
             assert!(!output.status.success() && message.contains("sudo"), "{subcommand}: {message}");
         }
+        for subcommand in ["status", "nodes", "list"] {
+            self.machine.shell(&format!(
+                "setpriv --reuid 65534 --regid 65534 --clear-groups env HOME=/tmp/person imirror {subcommand}"
+            ));
+        }
         assert!(!self.machine.path("/tmp/person").exists());
     }
 

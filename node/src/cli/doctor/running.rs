@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use super::{Finding, fail, ok, warn};
 use crate::cli::control;
-use crate::cli::screen::format_duration;
-use crate::telemetry::status::{Health, Status};
+use crate::telemetry::status::{DownState, Health, Status};
 
 /// Timeout for requests to the running node. A slower response is reported as a failure.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,10 +40,17 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
          automatically. Meanwhile, clients get cached files, and other files from other mirrors.";
         findings.push(warn("upstream", server, advice));
     }
-    for node in &status.site.gone {
-        let ago = format_duration(Duration::from_secs(node.seconds));
-        let found = format!("{} has been missing for {ago}; its address was {}", node.name, node.address);
-        findings.push(warn("node", found, "If that machine is up, run `systemctl status imirror` on it."));
+    for server in &health.checksum_mismatches {
+        let advice = "The server responds, but sent a wrong file. The node tries other mirrors first. If this continues, \
+         tell the server's operator or use another mirror.";
+        findings.push(warn("upstream", format!("checksum mismatch at {server}"), advice));
+    }
+    for node in &status.site.down {
+        let verb = if node.state == DownState::Missing { "has been " } else { "" };
+        let found = format!("{} {verb}{}; its address was {}", node.name, node.describe_state(), node.address);
+        let advice =
+            "Run `systemctl status imirror` on that machine. If it is gone for good, run `imirror nodes remove NODE`.";
+        findings.push(warn("node", found, advice));
     }
     for node in status.site.nodes.iter().filter(|node| node.state == "suspect") {
         let found = format!("{} at {} belongs to the site but is not connected to this node", node.name, node.address);
@@ -54,7 +60,7 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
         findings.push(warn("node", format!("{node}: {reason}"), "Run `imirror doctor` on that machine."));
     }
     if !status.has_peers() {
-        let advice = "Run the command that it prints on this machine. If the sites are meant to be separate, ignore this warning.";
+        let advice = "If the sites are meant to be separate, ignore this warning.";
         findings.extend(status.site.other_sites().into_iter().map(|found| warn("other site", found, advice)));
     }
     if findings.is_empty() {
@@ -67,7 +73,7 @@ fn health_findings(status: &Status, health: &Health) -> Vec<Finding> {
 mod tests {
     use super::super::{Verdict, format_findings};
     use super::*;
-    use crate::telemetry::status::{MissingNode, Neighbour, Report};
+    use crate::telemetry::status::{DownNode, Neighbour, Report};
 
     #[test]
     fn each_complaint_of_status_comes_with_advice() {
@@ -85,14 +91,28 @@ mod tests {
         );
         assert!(alone.contains("another site was found (srv9). To join it"), "{alone}");
         let (name, id, address) = ("lab3".into(), "x".into(), "192.0.2.3:3142".into());
-        status.site.gone.push(MissingNode { name, id, address, seconds: 300 });
+        status.site.history.total.requests = 1;
+        let in_use = format_findings(&health_findings(&status, &Health::default()));
+        assert!(
+            in_use.contains("(srv9). To add it, run `imirror site show` here") && !in_use.contains("To join"),
+            "{in_use}"
+        );
+        let (details, today) = Default::default();
+        status.site.down.push(DownNode { name, id, address, state: DownState::Missing, seconds: 300, details, today });
         let left_alone = format_findings(&health_findings(&status, &Health::default()));
         assert!(!left_alone.contains("another site"), "its own is not forgotten: {left_alone}");
         let mut other = status.site.nodes[0].clone();
         (other.name, other.state) = ("lab2".into(), "suspect".into());
-        other.report = Some(Report { degraded: vec!["disk full".into()], ..Report::default() });
+        other.report = Some(Report {
+            health: Health { degraded: vec!["disk full".into()], ..Health::default() },
+            ..Report::default()
+        });
         status.site.nodes.push(other);
-        let health = Health { degraded: vec!["read-only".into()], unreachable: vec!["example.org:80: refused".into()] };
+        let health = Health {
+            degraded: vec!["read-only".into()],
+            unreachable: vec!["example.org:80: refused".into()],
+            checksum_mismatches: vec!["example.net:80: wrong digest".into()],
+        };
         insta::assert_snapshot!(format_findings(&health_findings(&status, &health)));
     }
 

@@ -15,7 +15,7 @@ use clap::{Args, Command};
 use imirror_protocol::token::Token;
 use rustix::fs::Mode;
 
-use super::{doctor, request, site};
+use super::{control, doctor, readers, request, site};
 use crate::config::{Config, LoadedConfig};
 use crate::server::binary::{OTHER_BINARIES, binaries_in};
 use crate::server::setup;
@@ -299,6 +299,8 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
     if !Path::new(BINARY_PATH).exists() && !Path::new(UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
     }
+    // A node that is not running cannot tell its peers. They list it until somebody runs `imirror nodes remove`.
+    let _ = readers::remove_node(Path::new(control::SERVICE_SOCKET), None);
     disable_service()?;
     let installed = files::files_to_install(command)?.into_iter().map(|(path, _)| path);
     let installed = installed.chain(binaries_in(Path::new(OTHER_BINARIES)).into_values());

@@ -73,6 +73,7 @@ fn busy_node_status() -> (Status, Health) {
     let health = Health {
         degraded: vec!["the cache folder is read-only".into()],
         unreachable: vec!["example.net: example.net refused the connection".into(); 3],
+        ..Health::default()
     };
     (status, health)
 }

@@ -1,8 +1,6 @@
 //! Draws the screen of `imirror top` from the model, the time and the theme. The layout fits 80 by 24, and larger
 //! terminals get a taller chart and more rows. Information is never conveyed by colour alone.
 
-use std::time::Duration;
-
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -147,11 +145,9 @@ fn problem_lines(model: &Model, now: Timestamp) -> Vec<String> {
         lines.extend(snapshot.health.degraded.iter().map(|reason| format!("DEGRADED: {reason}")));
         let others = snapshot.status.degraded_peers();
         lines.extend(others.into_iter().map(|(node, reason)| format!("DEGRADED: {node}: {reason}")));
-        let gone = snapshot.status.site.gone.iter();
-        lines.extend(
-            gone.map(|it| format!("GONE for {}: {}", format_duration(Duration::from_secs(it.seconds)), it.name)),
-        );
+        lines.extend(snapshot.status.site.down.iter().map(|it| format!("DOWN: {} {}", it.name, it.describe_state())));
         lines.extend(snapshot.health.unreachable.iter().map(|host| format!("UNREACHABLE: {host}")));
+        lines.extend(snapshot.health.checksum_mismatches.iter().map(|host| format!("CHECKSUM MISMATCH: {host}")));
     }
     lines.truncate(LINES_MAX);
     lines
@@ -165,7 +161,7 @@ fn statistics_lines(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
     let time = time.map_or_else(String::new, |time| format!(" ({})", format_duration(time)));
     let stored: u64 = site.nodes.iter().map(|node| node.bytes).sum();
     let load = site.nodes.iter().map(|node| node.load).sum::<f64>() / site.nodes.len().max(1) as f64;
-    let alive = site.nodes.iter().filter(|node| node.state == "alive").count();
+    let (alive, all) = (site.running_nodes(), site.nodes.len() + site.down.len());
     let figures = [
         ("Saved today", format!("{}{time}", format_bytes(today.bytes_saved))),
         ("Hits today", format!("{} of {} requests", format_percent(today.hit_ratio()), today.hits + today.misses)),
@@ -179,10 +175,7 @@ fn statistics_lines(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
             ),
         ),
         ("Local cache", format!("{} of {}", format_bytes(cache.bytes), format_bytes(cache.limit_bytes))),
-        (
-            "Site",
-            format!("{alive}/{} up, load {}, {}", site.nodes.len(), format_percent(Some(load)), format_bytes(stored)),
-        ),
+        ("Site", format!("{alive}/{all} up, load {}, {}", format_percent(Some(load)), format_bytes(stored))),
     ];
     let half = width / 2;
     let figure = |(column, (name, text)): (usize, &(&str, String))| {

@@ -4,7 +4,8 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use super::model::{Panel, PanelState, Snapshot};
-use crate::cli::screen::{file_name, format_bytes, format_duration};
+use crate::cli::screen::{format_bytes, format_duration};
+use crate::family::display_name;
 use crate::os::clock::Timestamp;
 use crate::telemetry::status::{Download, Prefetcher};
 
@@ -180,18 +181,15 @@ fn node_rows(snapshot: &Snapshot) -> Vec<Line> {
         let detail = format!("{} at {}: {}, id {}{this}", node.name, node.address, node.state, node.id);
         Line { cells, severity: tone, detail }
     };
-    let gone = snapshot.status.site.gone.iter().map(|node| {
-        let ago = format_duration(Duration::from_secs(node.seconds));
-        Line {
-            cells: [Cell::Text(node.name.clone()), Cell::Text("gone".into()), Cell::Text(node.address.clone())]
-                .into_iter()
-                .chain(std::iter::repeat_with(Cell::unknown).take(4))
-                .collect(),
-            severity: Severity::Bad,
-            detail: format!("{} at {} has been missing for {ago}", node.name, node.address),
-        }
+    let down = snapshot.status.site.down.iter().map(|node| Line {
+        cells: [Cell::Text(node.name.clone()), Cell::Text(node.describe_state()), Cell::Text(node.address.clone())]
+            .into_iter()
+            .chain(std::iter::repeat_with(Cell::unknown).take(4))
+            .collect(),
+        severity: Severity::Bad,
+        detail: format!("{} at {}: {}, id {}", node.name, node.address, node.describe_state(), node.id),
     });
-    members.iter().map(line).chain(gone).collect()
+    members.iter().map(line).chain(down).collect()
 }
 
 fn download_rows(snapshot: &Snapshot) -> Vec<Line> {
@@ -205,7 +203,7 @@ fn download_rows(snapshot: &Snapshot) -> Vec<Line> {
             None => Cell::unknown(),
         };
         let cells = vec![
-            Cell::Text(file_name(&download.url).to_owned()),
+            Cell::Text(display_name(&download.url)),
             Cell::bytes(download.bytes),
             done,
             Cell::Number(download.rate as f64, format!("{}/s", format_bytes(download.rate))),
@@ -289,7 +287,7 @@ fn prefetcher_rows(node: &str, prefetcher: &Prefetcher) -> Vec<Line> {
         ),
     ];
     if let Some(current) = &prefetcher.current {
-        lines.push(plain("fetching", format!("{} at {}/s", file_name(&current.url), format_bytes(current.rate))));
+        lines.push(plain("fetching", format!("{} at {}/s", display_name(&current.url), format_bytes(current.rate))));
     }
     if let Some(seconds) = prefetcher.seconds_left {
         lines.push(plain("time left", format_duration(Duration::from_secs(seconds))));
@@ -331,7 +329,7 @@ fn client_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             format_bytes(it.bytes_saved)
         ),
         cells: vec![
-            Cell::Text(it.name),
+            Cell::Text(it.host_name.unwrap_or(it.name)),
             seen(it.last_seen),
             Cell::count(it.requests),
             Cell::bytes(it.bytes),
@@ -352,7 +350,7 @@ fn error_rows(snapshot: &Snapshot, now: Timestamp) -> Vec<Line> {
             Cell::Number(-ago.as_secs_f64(), format!("{} ago", format_duration(ago))),
             Cell::count(failure.times),
             Cell::Text((*node).to_owned()),
-            Cell::Text(file_name(&failure.what).to_owned()),
+            Cell::Text(display_name(&failure.what)),
             Cell::Text(failure.why.clone()),
         ];
         Line { cells, severity: Severity::Bad, detail: format!("at {node}: {}: {}", failure.what, failure.why) }

@@ -51,7 +51,11 @@ fn snapshot() -> Snapshot {
     let at = Timestamp(NOW.0 - 300_000);
     let failure = |what: &str| Failure { at, what: what.into(), why: "no route to host".into(), times: 3 };
     status.errors = vec![failure("http://example.org/pool/a_1_all.deb")];
-    let health = Health { degraded: vec![], unreachable: vec!["example.net: it refused the connection".into()] };
+    let health = Health {
+        degraded: vec![],
+        unreachable: vec!["example.net: it refused the connection".into()],
+        ..Health::default()
+    };
     let mut history = History::default();
     for i in 0..180u64 {
         let sums = TrafficTotals {

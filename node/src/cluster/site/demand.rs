@@ -88,6 +88,16 @@ impl Site {
         }
     }
 
+    /// Returns the most recently requested object of each package, to be restored with [`Self::restore_latest_objects`].
+    pub fn latest_objects(&self) -> Vec<(String, KeyHash)> {
+        self.0.lock_latest().iter().map(|(name, key)| (name.to_string(), KeyHash(key.0))).collect()
+    }
+
+    /// Restores the objects whose copies [`Self::popular_packages`] counts.
+    pub fn restore_latest_objects(&self, objects: Vec<(String, KeyHash)>) {
+        objects.into_iter().for_each(|(name, key)| self.0.record_latest(&name.into(), protocol_key(&key)));
+    }
+
     pub(super) fn count_requests(&self) {
         let requests = std::mem::take(&mut *self.0.requests.lock());
         let mut sums: BTreeMap<Key, (u32, Option<Arc<str>>)> = BTreeMap::new();

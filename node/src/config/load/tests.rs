@@ -383,3 +383,29 @@ fn token_is_loaded_from_its_file() {
     let problem = machine.load(&[("IMIRROR_SITE_TOKEN", "im1x")]).unwrap().token_problem.unwrap().to_string();
     assert!(problem.contains("IMIRROR_SITE_TOKEN: a site token has 43 characters"), "{problem}");
 }
+
+#[test]
+fn ignored_drop_in_and_ineffective_prepopulate_cause_warnings() {
+    let machine = Machine::new();
+    for name in ["size.conf", "size.toml~", "old.toml.dpkg-old"] {
+        machine.write(&format!("etc/imirror/conf.d/{name}"), "cache_size = \"1GiB\"");
+    }
+    machine.write("etc/imirror/imirror.toml", "[helper]\nprepopulate = [\"vlc, gimp\", \"lib*\"]");
+    let warnings: Vec<String> = machine.load(&[]).unwrap().warnings.iter().map(|it| machine.relative(it)).collect();
+    let [ignored, joined, unused] = &warnings[..] else { panic!("{warnings:?}") };
+    assert!(
+        ignored.starts_with("etc/imirror/conf.d/size.conf is ignored") && ignored.ends_with("size.toml"),
+        "{ignored}"
+    );
+    assert!(joined.starts_with("etc/imirror/imirror.toml:2") && joined.ends_with("[\"vlc\", \"gimp\"]"), "{joined}");
+    assert!(unused.contains("while prefetching is off"), "{unused}");
+    assert!(load_from_text("[helper]\nenabled = true\nprepopulate = [\"vlc\"]").unwrap().warnings.is_empty());
+}
+
+#[test]
+fn no_break_space_is_named_as_the_cause() {
+    for text in ["cache_size\u{a0}= \"1GiB\"", "cache_size =\u{a0}\"1GiB\"", "\u{a0}[log]", "name = \"lab1\u{a0}\""] {
+        let error = load_from_text(text).unwrap_err();
+        assert!(error.contains("has a no-break space"), "{error}");
+    }
+}

@@ -1,7 +1,7 @@
 //! Implements `imirror why`. It finds the files that match a name and collects what all nodes know about them from the
 //! store, the package indexes, the access log and recent log events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use tokio::task::JoinError;
 
 use crate::content::Url;
 use crate::daemon::Components;
-use crate::family::package_name_from_path;
+use crate::family::{NamePattern, package_name_from_path};
 use crate::fault::Fault;
 use crate::os::tasks;
 use crate::repository::{Generations, request_url};
@@ -51,9 +51,14 @@ impl Components {
             return Err(Fault::bad_request("specify a package name, a file name or a URL"));
         }
         let (here, elsewhere) = tokio::join!(self.file_histories(name), self.peer_file_histories(name));
-        let files = merge_histories(here?, elsewhere);
+        let mut files = merge_histories(here?, elsewhere);
+        // A node reports partial matches if it has no better ones, but another node may have some.
+        let pattern = NamePattern::new(name);
+        let is_partial = !name.contains("://") && !files.iter().any(|file| pattern.is_name_of(&file.url));
+        files.retain(|file| is_partial || name.contains("://") || pattern.is_name_of(&file.url));
         let mut why = Explanation {
             name: name.into(),
+            is_partial,
             more: files.len().saturating_sub(FOUND_MAX) as u64,
             ..Explanation::default()
         };
@@ -99,26 +104,35 @@ impl Components {
         Ok(vec![(url, tasks::run_blocking("what became of a URL", search).await.map_err(task_fault)?)])
     }
 
-    /// Returns the files that match `name`, each with its past requests.
+    /// Returns the files with the name `name`, each with its past requests. If there are none, returns the files that
+    /// have it as part of their name.
     async fn files_named(&self, name: String) -> Result<Vec<(Url, Vec<Request>)>, Fault> {
         let (store, generations, telemetry) =
             (self.proxy.services().store.clone(), self.generations.clone(), self.telemetry.clone());
         let search = move || {
-            let past_requests = logged_requests(&telemetry, search_term(&name), |url| matches_name(url, &name));
-            (stored_urls_named(&store, &name), listed_urls_named(&generations, &name), past_requests)
+            let pattern = NamePattern::new(&name);
+            let find = |matches: fn(&NamePattern, &str) -> bool| {
+                let is_match = |url: &str| matches(&pattern, url);
+                let mut urls = stored_urls_matching(&store, is_match);
+                urls.extend(listed_urls_matching(&generations, is_match));
+                (urls, logged_requests(&telemetry, pattern.keyword(), is_match))
+            };
+            let (urls, requests) = find(NamePattern::is_name_of);
+            if urls.is_empty() && requests.is_empty() { find(NamePattern::is_part_of_name) } else { (urls, requests) }
         };
-        let (stored, listed, past_requests) =
-            tasks::run_blocking("files of a name", search).await.map_err(task_fault)?;
+        let (urls, past_requests) = tasks::run_blocking("files of a name", search).await.map_err(task_fault)?;
         // Group by cache key, so that the same file on different mirrors appears once.
         let mut files: BTreeMap<Url, Vec<Request>> = BTreeMap::new();
-        for url in stored.into_iter().chain(listed) {
+        for url in urls {
             files.entry(self.repos.resolve(&url).key).or_default();
         }
+        let by_logged_url: BTreeMap<String, Url> =
+            files.keys().map(|file| (logged_url(file.as_str()), file.clone())).collect();
         for request in past_requests {
             let Ok(url) = Url::parse(&request.url) else { continue };
             let key = self.repos.resolve(&url).key;
             // Also compare the redacted form, because the access log omits the secrets in a URL.
-            let known = files.keys().find(|file| **file == key || logged_url(file.as_str()) == request.url).cloned();
+            let known = if files.contains_key(&key) { None } else { by_logged_url.get(&request.url).cloned() };
             files.entry(known.unwrap_or(key)).or_default().push(request);
         }
         Ok(files.into_iter().collect())
@@ -167,45 +181,30 @@ fn logged_requests(telemetry: &Arc<Telemetry>, part: &str, wanted: impl Fn(&str)
     telemetry.access_log().map_or_else(Vec::new, |log| log.search(part, wanted))
 }
 
-/// Strips the architecture from a name, leaving a substring that every matching URL contains.
-fn search_term(name: &str) -> &str {
-    name.split(':').next().unwrap_or(name)
-}
-
-/// Returns whether `name` matches `url`. It can be the file name, the URL without its scheme, or the package name with
-/// an optional architecture.
-fn matches_name(url: &str, name: &str) -> bool {
-    let url = url.split('?').next().unwrap_or_default();
-    let is_file = [url.rsplit('/').next(), url.split("://").nth(1)].contains(&Some(name));
-    is_file
-        || url.contains(search_term(name))
-            && package_name_from_path(url).is_some_and(|called| is_name_of(&called, name))
-}
-
-fn is_name_of(called: &str, name: &str) -> bool {
-    called == name || called.rsplit_once(':').is_some_and(|(package, _)| package == name)
-}
-
-fn stored_urls_named(store: &Store, name: &str) -> Vec<Url> {
+fn stored_urls_matching(store: &Store, is_match: impl Fn(&str) -> bool) -> Vec<Url> {
     let mut found = Vec::new();
     // If the store's index cannot be read, the search just finds nothing there.
-    let _ = store.for_each_entry(|entry| {
-        if found.len() < MATCHES_MAX && matches_name(entry.url.as_str(), name) {
-            found.push(entry.url.clone());
+    let _ = store.for_each_summary(is_match, |entry| {
+        if found.len() < MATCHES_MAX {
+            found.extend(Url::parse(entry.url));
         }
     });
     found
 }
 
-/// Returns the URL of the newest matching package in each package index.
-fn listed_urls_named(generations: &Generations, name: &str) -> Vec<Url> {
+/// Returns the URL of the newest version of each matching package in each package index.
+fn listed_urls_matching(generations: &Generations, is_match: impl Fn(&str) -> bool) -> Vec<Url> {
     let mut found = Vec::new();
     for view in generations.views() {
-        for list in &view.catalogues {
-            let paths = (0..list.len()).filter_map(|index| list.summary(index));
-            let paths = paths.filter(|brief| brief.path.contains(search_term(name)) && matches_name(brief.path, name));
-            let newest = paths.max_by(|a, b| list.metadata().compare_versions(a.version, b.version));
-            found.extend(newest.and_then(|brief| request_url(&view.base, brief.path)));
+        for catalogue in &view.catalogues {
+            let packages = (0..catalogue.len()).filter_map(|index| catalogue.summary(index));
+            let packages = packages
+                .filter(|package| is_match(&format!("{}/{}", view.base.as_str().trim_end_matches('/'), package.path)));
+            let mut packages: Vec<_> = packages.take(MATCHES_MAX).collect();
+            packages.sort_by(|a, b| catalogue.metadata().compare_versions(b.version, a.version));
+            let mut names = BTreeSet::new();
+            packages.retain(|package| names.insert(package_name_from_path(package.path)));
+            found.extend(packages.iter().filter_map(|package| request_url(&view.base, package.path)));
         }
     }
     found.truncate(MATCHES_MAX);
@@ -238,17 +237,5 @@ mod tests {
         };
         assert_eq!(files.iter().map(|file| file.url.as_str()).collect::<Vec<_>>(), ["b", "a"]);
         assert_eq!(said(&files[1]), ["y lab2", "x ", "z lab2"]);
-    }
-
-    #[test]
-    fn name_matches_a_whole_file_name_or_package_name() {
-        let url = "http://example.org/d/pool/v/vlc/vlc_3.0.21-1_amd64.deb?x";
-        for name in ["vlc", "vlc:amd64", "vlc_3.0.21-1_amd64.deb", "example.org/d/pool/v/vlc/vlc_3.0.21-1_amd64.deb"] {
-            assert!(matches_name(url, name), "{name}");
-        }
-        for name in ["vl", "vlc:arm64", "vlc_3.0.21-1", "pool", "3.0.21-1", "deb"] {
-            assert!(!matches_name(url, name), "{name}");
-        }
-        assert!(matches_name("http://example.org/d/dists/s/InRelease", "InRelease"));
     }
 }

@@ -50,6 +50,21 @@ impl FamilyRules for Python {
     }
 }
 
+/// Returns the project that the decoded `path` of an index page, a wheel or a source archive belongs to.
+pub(super) fn project_name(path: &str) -> Option<&str> {
+    let mut segments = path.strip_suffix(METADATA_SUFFIX).unwrap_or(path).rsplit('/');
+    let last_segments: [&str; 5] = std::array::from_fn(|_| segments.next().unwrap_or_default());
+    match last_segments {
+        ["", project, "simple", ..] => Some(project),
+        [file, ..] if is_wheel(file) => file.split('-').next(),
+        [file, _, _, _, "packages"] => {
+            let stem = EXTENSIONS.iter().find_map(|ending| strip_ending(file, ending))?;
+            Some(stem.rsplit_once('-')?.0)
+        }
+        _ => None,
+    }
+}
+
 /// Recognises `NAME-VERSION-PYTHON-ABI-PLATFORM.whl`, with an optional build number after the version (PEP 427).
 fn is_wheel(file: &str) -> bool {
     let parts: Vec<&str> = strip_ending(file, ".whl").map(|stem| stem.split('-').collect()).unwrap_or_default();

@@ -1,4 +1,4 @@
-// Updates the overview, draws the chart and adds copy buttons to commands. The page also works without this script.
+// Keeps pages up to date, sorts tables, draws the live chart and adds copy buttons. All pages work without this script.
 "use strict";
 
 (() => {
@@ -33,6 +33,50 @@
 
   offerCopies(document);
 
+  // ---- Sorting ----
+
+  // The chosen column and direction of each table, by table ID. They are applied again after each live update.
+  const sortOrders = new Map();
+  const collator = new Intl.Collator("en", { numeric: true });
+
+  // A cell with a unit carries its exact number in `data-value`.
+  const compareCells = (a, b) =>
+    a.dataset.value && b.dataset.value ? a.dataset.value - b.dataset.value : collator.compare(a.textContent, b.textContent);
+
+  const applySortOrder = (table) => {
+    if (!sortOrders.has(table.id)) return;
+    const { column, sign } = sortOrders.get(table.id);
+    for (const heading of table.tHead.rows[0].cells) heading.removeAttribute("aria-sort");
+    table.tHead.rows[0].cells[column].setAttribute("aria-sort", sign > 0 ? "ascending" : "descending");
+    const [body] = table.tBodies;
+    body.append(...[...body.rows].sort((a, b) => sign * compareCells(a.cells[column], b.cells[column])));
+  };
+
+  const offerSorting = (part) => {
+    for (const table of part.querySelectorAll("table.sortable")) {
+      for (const heading of table.tHead.rows[0].cells) {
+        const button = document.createElement("button");
+        button.id = `${table.id}-${heading.cellIndex}`;
+        button.append(...heading.childNodes);
+        heading.append(button);
+      }
+      applySortOrder(table);
+    }
+  };
+
+  // The first click sorts numbers from the largest and text from A. The next click reverses the order.
+  document.addEventListener("click", (event) => {
+    const heading = event.target.closest(".sortable thead th");
+    if (!heading) return;
+    const table = heading.closest("table");
+    const before = sortOrders.get(table.id);
+    const firstSign = heading.classList.contains("number") ? -1 : 1;
+    sortOrders.set(table.id, { column: heading.cellIndex, sign: before?.column === heading.cellIndex ? -before.sign : firstSign });
+    applySortOrder(table);
+  });
+
+  offerSorting(document);
+
   // ---- Live updates ----
 
   const live = byId("live");
@@ -40,6 +84,7 @@
   const listeners = [];
   let source = null;
   let retry = 0;
+  let isReloading = false;
 
   // Update the text only if it changed, because screen readers announce every update.
   const tellState = (text, state) => {
@@ -50,22 +95,34 @@
   };
 
   // The node generates this markup and escapes all untrusted text in it, as it does for the initial page.
-  const replace = (id, markup) => {
+  const replaceSection = (id, markup) => {
     const part = byId(id);
     const body = part?.querySelector(".body");
     if (!body || shown.get(id) === markup) return;
     const selection = getSelection();
     if (!selection.isCollapsed && body.contains(selection.anchorNode)) return;
     const active = body.contains(document.activeElement) ? document.activeElement : null;
-    const opened = [...body.querySelectorAll("input:checked")].map((input) => input.id);
+    const scrolled = body.querySelector(".rows")?.scrollLeft;
     shown.set(id, markup);
     body.innerHTML = markup;
     part.hidden = markup === "";
-    for (const input of opened.map(byId).filter(Boolean)) input.checked = true;
     offerCopies(body);
-    // Links and checkboxes are matched to their previous versions by target or name.
+    offerSorting(body);
+    if (scrolled) body.querySelector(".rows")?.scrollTo({ left: scrolled });
+    // Buttons and links are matched to their previous versions by ID or target.
     const same = active?.id ? `#${CSS.escape(active.id)}` : `[href="${CSS.escape(active?.getAttribute("href") ?? "")}"]`;
-    if (active) body.querySelector(same)?.focus();
+    if (active) body.querySelector(same)?.focus({ preventScroll: true });
+  };
+
+  // Events carry only the overview, because the other pages have long tables. Those pages are requested again.
+  const reloadSections = async () => {
+    if (isReloading) return;
+    isReloading = true;
+    const html = await fetch(location.pathname).then((response) => (response.ok ? response.text() : "")).catch(() => "");
+    isReloading = false;
+    for (const body of new DOMParser().parseFromString(html, "text/html").querySelectorAll("section[id] > .body")) {
+      replaceSection(body.parentNode.id, body.innerHTML);
+    }
   };
 
   const listen = () => {
@@ -73,7 +130,11 @@
     source = new EventSource("/-/api/events");
     source.onmessage = (message) => {
       const event = JSON.parse(message.data);
-      for (const [id, markup] of Object.entries(event.sections)) replace(id, markup);
+      if (document.querySelector("main.overview")) {
+        for (const [id, markup] of Object.entries(event.sections)) replaceSection(id, markup);
+      } else {
+        reloadSections();
+      }
       byId("up").textContent = event.up;
       for (const told of listeners) told(event);
       tellState("Live", "on");
@@ -96,12 +157,12 @@
     addEventListener("pagehide", () => source.close());
   }
 
-  // ---- Chart ----
+  // ---- Live chart ----
 
   // The bands from bottom to top: upstream traffic first, then the traffic that the cache saved.
   const SOURCES = [
     ["upstream", "Upstream"],
-    ["peers", "Peers"],
+    ["peers", "Other nodes"],
     ["disk", "Disk"],
     ["memory", "Memory"],
   ];
@@ -195,9 +256,9 @@
     const load = async () => {
       fetched = Date.now();
       const wanted = span;
-      const answer = await fetch(`/-/api/history?span=${wanted}`).catch(() => null);
-      if (!answer?.ok) return;
-      const loaded = await answer.json();
+      const response = await fetch(`/-/api/history?span=${wanted}`).catch(() => null);
+      if (!response?.ok) return;
+      const loaded = await response.json();
       if (wanted !== span) return;
       series = loaded;
       section.hidden = false;

@@ -1,35 +1,197 @@
-//! The pages of the web UI. They work without JavaScript, which adds live updates and a chart to the overview. Pages
-//! contain no inline scripts or styles, and all untrusted text is escaped.
+//! The pages of the web UI. They work without JavaScript, which adds live updates, sorting and one chart. Pages contain
+//! no inline scripts or styles, and all untrusted text is escaped. Every figure covers the whole site.
 
+mod activity;
+mod clients;
+mod files;
 mod markup;
-mod sections;
+mod nodes;
+mod overview;
+mod repositories;
+mod savings;
+mod setup;
+mod table;
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::setup;
-use crate::family;
-use crate::fault::Fault;
 use crate::os::clock::Timestamp;
 use crate::telemetry::history::{Series, TrafficTotals};
-use crate::telemetry::status::{Explanation, Health, Status};
-use markup::{HtmlEscaped, Markup, command_block, format_duration, push, text};
-use sections::SECTIONS;
+use crate::telemetry::status::{Health, Status};
+use crate::telemetry::text::format_rough_duration;
+pub(super) use files::{explanation_page, files_page};
+use markup::{HtmlEscaped, Markup};
+pub(super) use setup::setup_page;
+use table::ROWS_MAX;
 
-/// The content of the overview.
+/// The number of rows of a table that the overview shows.
+const PREVIEW_ROWS: usize = 6;
+
+/// The state of the site from which the live pages are rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     pub status: &'a Status,
     pub health: &'a Health,
-    /// Traffic of the last hours, the latest first.
+    /// The site's traffic in each hour of the last month, the latest first.
     pub hours: &'a [(Timestamp, TrafficTotals)],
     pub now: Timestamp,
 }
 
-/// A live update for the overview.
+/// A page that consists of sections, which update themselves.
+pub(super) struct LivePage {
+    path: &'static str,
+    title: &'static str,
+    sections: &'static [Section],
+}
+
+/// A part of a live page. The initial page and the live updates use the same function, so rendering and escaping are
+/// implemented only once. A section that renders nothing is hidden.
+struct Section {
+    id: &'static str,
+    heading: Heading,
+    render: fn(&View<'_>) -> Markup,
+}
+
+enum Heading {
+    Plain(&'static str),
+    /// A heading for screen readers only.
+    Unseen(&'static str),
+    /// A heading, and the path and text of a link to the page with the details.
+    Linked(&'static str, &'static str, &'static str),
+}
+
+const fn section(id: &'static str, heading: Heading, render: fn(&View<'_>) -> Markup) -> Section {
+    Section { id, heading, render }
+}
+
+use Heading::{Linked, Plain, Unseen};
+
+const OVERVIEW: LivePage = LivePage {
+    path: "/-/",
+    title: "Overview",
+    sections: &[
+        section("state", Unseen("State of the site"), overview::state),
+        section("start", Plain("Set up the first client"), overview::getting_started),
+        section("month", Linked("Internet traffic saved", "/-/savings", "Details"), savings::headline_and_chart),
+        section("map", Linked("Traffic today", "/-/site", "All nodes"), nodes::site_map),
+        section("figures", Unseen("Key figures"), overview::key_figures),
+        section("requests", Linked("Recent requests", "/-/activity", "All activity"), activity::request_preview),
+        section("clients", Linked("Top clients", "/-/machines", "All clients"), clients::client_preview),
+        section("downloads", Plain("Downloads in progress"), |view| activity::downloads(view, PREVIEW_ROWS)),
+        section("errors", Linked("Recent errors", "/-/activity", "All errors"), |view| activity::errors(view, 4)),
+        section("popular", Linked("Popular packages", "/-/repositories", "All packages"), |view| {
+            repositories::popular_packages(view, PREVIEW_ROWS)
+        }),
+    ],
+};
+
+const ACTIVITY: LivePage = LivePage {
+    path: "/-/activity",
+    title: "Activity",
+    sections: &[
+        section("downloads", Plain("Downloads in progress"), |view| activity::downloads(view, ROWS_MAX)),
+        section("requests", Plain("Recent requests"), activity::requests),
+        section("errors", Plain("Recent errors"), |view| activity::errors(view, 100)),
+    ],
+};
+
+static LIVE_PAGES: [LivePage; 6] = [
+    OVERVIEW,
+    ACTIVITY,
+    LivePage {
+        path: "/-/machines",
+        title: "Clients",
+        sections: &[
+            section("refused", Plain("Refused clients"), clients::refused_clients),
+            section("clients", Unseen("Clients that were served"), clients::all_clients),
+        ],
+    },
+    LivePage {
+        path: "/-/site",
+        title: "Nodes",
+        sections: &[
+            section("nodes", Unseen("All nodes"), nodes::node_table),
+            section("zones", Plain("Zones and link speeds"), nodes::zone_table),
+            section("map", Plain("Traffic today"), nodes::complete_site_map),
+        ],
+    },
+    LivePage {
+        path: "/-/savings",
+        title: "Savings",
+        sections: &[
+            section("servers", Plain("By upstream server"), savings::by_server),
+            section("days", Plain("By day"), savings::by_day),
+            section("hours", Plain("Today by hour"), savings::by_hour),
+        ],
+    },
+    LivePage {
+        path: "/-/repositories",
+        title: "Repositories",
+        sections: &[
+            section("repositories", Unseen("All repositories"), repositories::repository_table),
+            section("prefetcher", Plain("Prefetcher"), repositories::prefetchers),
+            section("popular", Plain("Popular packages"), |view| repositories::popular_packages(view, ROWS_MAX)),
+        ],
+    },
+];
+
+/// The path and text of each link in the navigation.
+const NAVIGATION: [(&str, &str); 8] = [
+    ("/-/", "Overview"),
+    ("/-/activity", "Activity"),
+    ("/-/files", "Files"),
+    ("/-/machines", "Clients"),
+    ("/-/site", "Nodes"),
+    ("/-/savings", "Savings"),
+    ("/-/repositories", "Repositories"),
+    ("/-/clients", "Set up a client"),
+];
+
+/// The live chart, which stays hidden without JavaScript.
+const CHART_HTML: &str = "\
+<link rel=stylesheet href=/-/assets/uplot.css><script src=/-/assets/uplot.js defer></script>\
+<section id=chart aria-labelledby=chart-heading hidden><div class=head><h2 id=chart-heading>Traffic by source</h2>\
+<div class=spans role=group aria-label=\"Time span\">\
+<button type=button data-span=hour aria-pressed=true>Hour</button>\
+<button type=button data-span=days aria-pressed=false>Two days</button>\
+<button type=button data-span=month aria-pressed=false>Month</button></div></div>\
+<div id=plot></div><p class=unseen>The Savings page shows the traffic as tables.</p></section>\n";
+
+impl LivePage {
+    /// Returns the live page at `path`, which has no query string.
+    pub(super) fn at_path(path: &str) -> Option<&'static Self> {
+        LIVE_PAGES.iter().find(|page| page.path == path || page.path == OVERVIEW.path && matches!(path, "/" | "/-"))
+    }
+
+    pub(super) fn render(&self, view: &View<'_>) -> Markup {
+        let chart = if self.path == ACTIVITY.path { CHART_HTML } else { "" };
+        let sections: Markup = self.sections.iter().map(|section| section.render_with_heading(view)).collect();
+        let no_script = "<noscript><p class=note>Reload the page to update the numbers.</p></noscript>";
+        render_page(view.status, view.now, self.path, self.title, &[chart, &sections, no_script].concat())
+    }
+}
+
+impl Section {
+    fn render_with_heading(&self, view: &View<'_>) -> Markup {
+        let (id, body) = (self.id, (self.render)(view));
+        let heading = match self.heading {
+            Plain(text) => format!("<div class=head><h2 id={id}-heading>{text}</h2></div>"),
+            Unseen(text) => format!("<h2 id={id}-heading class=unseen>{text}</h2>"),
+            Linked(text, path, link) => {
+                format!("<div class=head><h2 id={id}-heading>{text}</h2><a href={path}>{link}</a></div>")
+            }
+        };
+        let hidden = if body.is_empty() { " hidden" } else { "" };
+        format!(
+            "<section id={id} aria-labelledby={id}-heading{hidden}>{heading}<div class=body>{body}</div></section>\n"
+        )
+    }
+}
+
+/// A live update for the overview. Other live pages reload their sections when one arrives.
 #[derive(Serialize)]
-struct Event<'a> {
+struct UpdateEvent<'a> {
     /// The current HTML of each section, by element ID.
     sections: BTreeMap<&'static str, Markup>,
     up: String,
@@ -37,212 +199,41 @@ struct Event<'a> {
     recent: &'a Series,
 }
 
-/// The overview at `/-/`.
-pub(super) fn overview_page(view: &View<'_>) -> Markup {
-    let node = &view.status.node;
-    let mut out = page_header(&node.name, "Overview", Page::Overview);
-    push(
-        &mut out,
-        format_args!(
-            "<p class=about>imirror {} at {}, up <span id=up>{}</span> <span id=live role=status></span></p>\n\
-             <noscript><p class=about>Reload the page to update the numbers.</p></noscript>\n",
-            HtmlEscaped(&node.version),
-            HtmlEscaped(&node.address),
-            format_uptime(view),
-        ),
-    );
-    for section in SECTIONS {
-        let body = (section.render)(view);
-        let hidden = if body.is_empty() { " hidden" } else { "" };
-        match section.heading {
-            "" => push(&mut out, format_args!("<div id={}{hidden}><div class=body>{body}</div></div>\n", section.id)),
-            heading => push(
-                &mut out,
-                format_args!(
-                    "<section id={0} aria-labelledby={0}-heading{hidden}><h2 id={0}-heading>{heading}</h2>\
-                     <div class=body>{body}</div></section>\n",
-                    section.id
-                ),
-            ),
-        }
-        if section.id == "figures" {
-            out += CHART_HTML;
-            out += &search_form("");
-        }
-    }
-    out + PAGE_FOOTER
-}
-
-/// The chart section, which stays hidden without JavaScript.
-const CHART_HTML: &str = "\
-<section id=chart aria-labelledby=chart-heading hidden><h2 id=chart-heading>Traffic by source</h2>\
-<div class=spans role=group aria-label=\"Time span\">\
-<button type=button data-span=hour aria-pressed=true>Hour</button>\
-<button type=button data-span=days aria-pressed=false>Two days</button>\
-<button type=button data-span=month aria-pressed=false>Month</button></div>\
-<div id=plot></div><p class=unseen>A table at the end of the page shows the same data.</p></section>\n";
-
 /// Returns a live update for the overview, as JSON.
 pub fn update_event(view: &View<'_>, recent: &Series) -> String {
-    let sections = SECTIONS.into_iter().map(|section| (section.id, (section.render)(view))).collect();
-    serde_json::to_string(&Event { sections, up: format_uptime(view), recent }).unwrap_or_default()
+    let sections = OVERVIEW.sections.iter().map(|section| (section.id, (section.render)(view))).collect();
+    let up = format_rough_duration(view.now.since(view.status.node.started));
+    serde_json::to_string(&UpdateEvent { sections, up, recent }).unwrap_or_default()
 }
 
-fn format_uptime(view: &View<'_>) -> String {
-    format_duration(view.now.since(view.status.node.started))
-}
-
-/// Renders `/-/why`, which explains how the files that match `name` were served.
-pub(super) fn explanation_page(
-    status: &Status,
-    name: &str,
-    why: &Result<Explanation, Fault>,
-    now: Timestamp,
-) -> Markup {
-    let mut out = page_header(&status.node.name, "Find a file", Page::Why);
-    out += &search_form(name.trim());
-    let ago = |at: Timestamp| format!("{} ago", format_duration(now.since(at)));
-    match why {
-        Err(fault) => push(&mut out, format_args!("<p class=bad>{}</p>", HtmlEscaped(&fault.to_string()))),
-        Ok(why) if why.found.is_empty() && !name.trim().is_empty() => push(
-            &mut out,
-            format_args!(
-                "<p>No client has requested <strong>{}</strong>, and no known repository lists it. Check the spelling.</p>",
-                HtmlEscaped(name.trim())
-            ),
-        ),
-        Ok(why) => {
-            for (i, found) in why.found.iter().enumerate() {
-                push(
-                    &mut out,
-                    format_args!(
-                        "<section aria-labelledby=found{i}><h2 id=found{i}>{}</h2><dl class=facts>",
-                        HtmlEscaped(found.file())
-                    ),
-                );
-                let url = ("URL", found.now.url.clone());
-                for (name, line) in std::iter::once(url).chain(found.lines(ago, markup::format_bytes)) {
-                    push(&mut out, format_args!("<dt>{name}</dt><dd>{}</dd>", HtmlEscaped(&line)));
-                }
-                out += "</dl></section>\n";
-            }
-            if why.more > 0 {
-                push(&mut out, format_args!("<p class=more>and {} more with this name</p>", why.more));
-            }
-        }
-    }
-    out + PAGE_FOOTER
-}
-
-/// Renders the search form for files.
-fn search_form(name: &str) -> Markup {
-    format!(
-        "<form action=/-/why role=search><label for=name>Search for</label>\
-         <input id=name name=name type=search value=\"{}\" placeholder=\"package, file or URL\" required maxlength=1000>\
-         <button>Search</button></form>\n",
-        HtmlEscaped(name)
-    )
-}
-
-/// Renders `/-/clients`, the client setup instructions. `address` is the address by which the user reached this node.
-pub(super) fn clients_page(status: &Status, address: &str, checked_command: &str) -> Markup {
-    let mut out = page_header(&status.node.name, "Set up a client", Page::Clients);
-    push(
-        &mut out,
-        format_args!(
-            "<p class=lead>Run this on a client. Its package managers then try this node first, and fall back to upstream when the node is down.</p>\n{}\n\
-             <p>The script adds hooks for the package managers and may install a dnf5 plugin. For container tools, pip, Flatpak and \
-             OSTree, it edits their settings and starts a local service. It prints what is cached from now on, and how to undo the setup. Without <code>curl</code>, use <code>wget -qO- \
-             http://{1}/-/setup</code> instead. On a machine that has only apt, run:</p>\n{2}\n\
-             <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which checks the script \
-             first. Copy the command from <code>imirror site show</code> on the node itself:</p>\n{3}\n\
-             <h2>Manual setup</h2><p>These settings use the node as a proxy. Only plain HTTP is cached, and clients fail while the node is down.</p>\n",
-            command_block(&text(&setup::command(address))),
-            HtmlEscaped(address),
-            command_block(&text(&format!(
-                "/usr/lib/apt/apt-helper download-file http://{address}/-/setup /tmp/setup && sudo sh /tmp/setup"
-            ))),
-            command_block(&text(checked_command))
-        ),
-    );
-    for client in family::clients() {
-        push(
-            &mut out,
-            format_args!(
-                "<section aria-labelledby={0}><h2 id={0}>{1}</h2>{2}</section>\n",
-                client.name,
-                text(client.title),
-                // The template is trusted and must not be truncated, so only the address is escaped.
-                command_block(setup::manual_setup(client, &text(address)).trim_end())
-            ),
-        );
-    }
-    // Skip automatically discovered repositories, which are named by their URL and have no short path.
-    let configured = status.repos.iter().filter(|repo| !repo.name.contains('/'));
-    let urls: String =
-        configured.map(|repo| format!("http://{}/{}/\n", HtmlEscaped(address), HtmlEscaped(&repo.name))).collect();
-    if !urls.is_empty() {
-        push(
-            &mut out,
-            format_args!(
-                "<section aria-labelledby=repos><h2 id=repos>Repositories that this node mirrors</h2>{}</section>\n",
-                command_block(urls.trim_end())
-            ),
-        );
-    }
-    push(
-        &mut out,
-        format_args!(
-            "<section aria-labelledby=lists><h2 id=lists>Mirror lists and proxy auto-configuration</h2>\
-             <p>Replace HOST/PATH with your current mirror. Each list contains the nodes that are up, least busy first, followed by \
-             the mirror itself as a fallback.</p>{}</section>\n",
-            command_block(&format!(
-                "# dnf: metalink=\nhttp://{0}/-/metalink/HOST/PATH\n\n# apt: mirror+http: in place of http:\n\
-                 http://{0}/-/mirrors/HOST/PATH.txt\n\n# browsers and desktops: automatic proxy configuration\n\
-                 http://{0}/-/proxy.pac",
-                HtmlEscaped(address)
-            ))
-        ),
-    );
-    out + PAGE_FOOTER
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Page {
-    Overview,
-    Clients,
-    Why,
-}
-
-fn page_header(name: &str, title: &str, page: Page) -> Markup {
-    let here = |is: Page| if is == page { " aria-current=page" } else { "" };
-    let chart = match page {
-        Page::Overview => {
-            "<link rel=stylesheet href=/-/assets/uplot.css><script src=/-/assets/uplot.js defer></script>"
-        }
-        Page::Clients | Page::Why => "",
+/// Puts the header and the footer around `content`. `path` selects the current link in the navigation.
+fn render_page(status: &Status, now: Timestamp, path: &str, title: &str, content: &str) -> Markup {
+    let link = |(target, text): (&str, &str)| {
+        format!("<a href={target}{}>{text}</a>", if target == path { " aria-current=page" } else { "" })
     };
+    let navigation = NAVIGATION.map(link).concat();
+    let live = if LivePage::at_path(path).is_some() { "<span id=live role=status></span>" } else { "" };
+    let (main_class, heading_class) =
+        if path == OVERVIEW.path { (" class=overview", " class=unseen") } else { ("", "") };
+    let node = &status.node;
+    let [name, version, address] = [&node.name, &node.version, &node.address].map(|text| HtmlEscaped(text));
+    let up = format_rough_duration(now.since(node.started));
+    // `page.js` comes last, because deferred scripts run in document order and it needs the chart library.
     format!(
         "<!doctype html>\n<html lang=en><head><meta charset=utf-8>\
          <meta name=viewport content=\"width=device-width, initial-scale=1\">\
-         <meta name=color-scheme content=\"light dark\"><title>{title}, {0}: imirror</title>\
-         <link rel=icon href=/-/assets/icon.svg type=image/svg+xml>{chart}\
-         <link rel=stylesheet href=/-/assets/page.css><script src=/-/assets/page.js defer></script></head>\n\
+         <meta name=color-scheme content=\"light dark\"><title>{title}, {name}: imirror</title>\
+         <link rel=icon href=/-/assets/icon.svg type=image/svg+xml><link rel=stylesheet href=/-/assets/page.css></head>\n\
          <body><a class=skip href=#main>Skip to the content</a>\n\
          <header><p class=brand><img src=/-/assets/icon.svg alt=\"\" width=24 height=24>imirror</p>\
-         <nav aria-label=Pages><a href=/-/{1}>Overview</a><a href=/-/why{2}>Find a file</a>\
-         <a href=/-/clients{3}>Set up a client</a></nav></header>\n\
-         <main id=main tabindex=-1><h1>{4}</h1>\n",
-        HtmlEscaped(name),
-        here(Page::Overview),
-        here(Page::Why),
-        here(Page::Clients),
-        if page == Page::Overview { text(name) } else { title.to_owned() },
+         <nav aria-label=Pages>{navigation}</nav>{live}</header>\n\
+         <main id=main tabindex=-1{main_class}><h1{heading_class}>{title}</h1>\n{content}</main>\n\
+         <footer><p>Figures cover the whole site. Shown by {name} at {address}, imirror {version}, \
+         up <span id=up>{up}</span>.</p>\
+         <p>For scripts: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p></footer>\
+         <script src=/-/assets/page.js defer></script></body></html>\n"
     )
 }
-
-const PAGE_FOOTER: &str = "</main>\n<footer><p>For scripts and monitoring: <code>/-/api/status</code>, <code>/-/metrics</code>, <code>/-/health</code></p>\
-</footer></body></html>\n";
 
 #[cfg(test)]
 mod tests;

@@ -1,189 +1,179 @@
-use super::markup::ROWS_MAX;
 use super::*;
+use crate::fault::Fault;
+use crate::telemetry::Outcome;
 use crate::telemetry::history::{History, TimeSpan};
 use crate::telemetry::status::{
-    Client, ExplainedFile, Failure, Lookup, PopularPackage, Reason, RefusedClient, Repo, Request,
+    CachedFile, Client, DownNode, DownState, ExplainedFile, Explanation, Failure, FileListing, ListQuery, Lookup,
+    Member, MemberDetails, Neighbour, PopularPackage, Reason, RecentRequest, RefusedClient, Repo, Report, Request,
+    ServerSavings,
 };
 
 const NOW: Timestamp = Timestamp(1_793_526_185_007 + 7_200_000);
 
-fn rendered(status: &Status, health: &Health) -> Markup {
-    let hours = [(NOW, TrafficTotals { bytes_from_disk: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
-    overview_page(&View { status, health, hours: &hours, now: NOW })
+fn render_live_page(path: &str, status: &Status, health: &Health) -> Markup {
+    let hours = [(NOW, TrafficTotals { bytes_saved: 5 << 20, requests: 1234, ..TrafficTotals::default() })];
+    LivePage::at_path(path).unwrap().render(&View { status, health, hours: &hours, now: NOW })
+}
+
+fn assert_contains(page: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(page.contains(part), "{part} is not in\n{page}");
+    }
+}
+
+fn stopped_node(name: &str) -> DownNode {
+    let details = MemberDetails { zone: name.into(), version: Some(name.into()), ..MemberDetails::default() };
+    let [name, id, address] = [name; 3].map(str::to_owned);
+    DownNode { name, id, address, state: DownState::Stopped, seconds: 250, details, today: TrafficTotals::default() }
 }
 
 #[test]
-fn the_page_shows_what_there_is() {
-    let health = Health { degraded: vec!["disk <full>".into()], unreachable: vec!["example.net: refused".into()] };
+fn overview_has_one_verdict_that_covers_every_node() {
     let mut status = Status::example();
-    status.errors.push(Failure { at: NOW, what: "http://example.org/a.rpm".into(), why: "no route".into(), times: 3 });
-    status.popular.push(PopularPackage { name: "vlc".into(), demand: 4.5, copies: 2 });
-    let last_seen = status.node.started;
-    let name = "192.0.2.7".into();
+    let mismatch = Health { checksum_mismatches: vec!["example.org:80: wrong".into()], ..Health::default() };
+    let page = render_live_page("/-/", &status, &mismatch);
+    assert_contains(&page, &["Healthy", "lab1 is running", "Checksum mismatch at example.org:80", ">60.0 GiB</p>"]);
+    let health = Health { unreachable: vec!["example.net:80: refused".into()], ..Health::default() };
+    let report = Some(Report { health, ..Report::default() });
+    status.site.nodes.push(Member { name: "lab2".into(), id: "2".into(), report, ..status.site.nodes[0].clone() });
+    status.site.down.push(stopped_node("lab3"));
+    let page = render_live_page("/-/", &status, &Health::default());
+    let expected =
+        ["Needs attention", "2 of 3 nodes are running", "lab3 stopped 4 min ago", "lab2 cannot reach example.net:80"];
+    assert_contains(&page, &expected);
+    assert!(!page.contains("Healthy"), "{page}");
+}
+
+#[test]
+fn unused_site_shows_the_setup_command_and_only_it_is_advised_to_join_another() {
+    let mut status = Status::example();
+    status.site.neighbours.push(Neighbour { site: "other".into(), name: "srv9".into() });
+    let page = render_live_page("/-/", &status, &Health::default());
+    assert_contains(&page, &[&markup::command_block(&crate::server::setup::command("192.0.2.1:3142")), "To join it"]);
+    status.site.history.total.requests = 1;
+    let page = render_live_page("/-/", &status, &Health::default());
+    assert!(!page.contains("/-/setup") && !page.contains("To join it") && page.contains("To add it"), "{page}");
+}
+
+#[test]
+fn traffic_that_belongs_to_no_row_gets_its_own_row() {
+    let mut status = Status::example();
+    status.site.servers =
+        vec![ServerSavings { name: "example.org".into(), requests: 0, bytes: 1 << 30, bytes_saved: 1 << 30 }];
+    let page = render_live_page("/-/savings", &status, &Health::default());
+    assert_contains(&page, &["<tr class=other>", ">59.0 GiB<", ">89.0 GiB<", ">60.0 GiB<"]);
+}
+
+#[test]
+fn client_page_shows_host_names_versions_and_fixed_lists() {
+    let mut status = Status::example();
+    let (host_name, client_version) = (Some("pc7.example.org".into()), Some("0.2.0".into()));
     status.clients.push(Client {
-        name,
-        requests: 3,
-        bytes: 1 << 20,
-        bytes_saved: 1 << 19,
-        last_seen,
+        name: "192.0.2.7".into(),
+        host_name,
+        client_version,
+        last_seen: NOW,
         ..Client::default()
     });
-    status.refused.push(RefusedClient { name: "198.51.100.7".into(), times: 2, last_seen });
-    status.permit = "allow = [\"private\", \"198.51.100.7\"]".into();
-    status.repos[0].roots[0].made = Some(NOW.unix_seconds() - 5 * 3600);
-    let page = rendered(&status, &health);
-    for text in [
-        "<h1>lab1</h1>",
-        "up <span id=up>2 h</span>",
-        "<dt>Saved today</dt><dd>2.0 GiB</dd><dd class=note>about 20 min of download time</dd>",
-        "<dt>Saved in total</dt><dd>60.0 GiB</dd><dd class=note>of upstream traffic</dd>",
-        "of 50.0 GiB</dd>",
-        "<dt>Objects on this node</dt><dd>4,711</dd>",
-        "192.0.2.7</th><td role=cell class=number data-name=\"Last seen\">2 h ago</td>",
-        "198.51.100.7</th>",
-        "allow = [&quot;private&quot;, &quot;198.51.100.7&quot;]",
-        "kernel-core-7.0.rpm<small>http://example.org/fedora/</small>",
-        "20.0 MiB of 80.0 MiB</td>",
-        "lab1 <small>this node</small>",
-        "5 h</td>",
-        "60,000</td>",
-        "fedora<small>http://192.0.2.1:3142/fedora/</small>",
-        "disk &lt;full&gt;",
-        "example.net</th>",
-        "a.rpm<small>http://example.org/</small>",
-        "vlc</th>",
-        "1,234</td>",
-    ] {
-        assert!(page.contains(text), "{text} is not in\n{page}");
+    status.clients.push(Client { name: "192.0.2.8".into(), follows_site: Some(false), ..Client::default() });
+    status.refused.push(RefusedClient { name: "198.51.100.7".into(), times: 2, last_seen: NOW });
+    status.permit = "allow = [\"198.51.100.7\"]".into();
+    let page = render_live_page("/-/machines", &status, &Health::default());
+    let expected =
+        ["pc7.example.org<small>192.0.2.7", ">0.2.0<", "just now", ">fixed list<", "[&quot;198.51.100.7&quot;]"];
+    assert_contains(&page, &expected);
+}
+
+#[test]
+fn setup_page_uses_the_requested_address_unless_it_is_loopback() {
+    let mut status = Status::example();
+    status.repos.push(Repo { name: "http://example.org/debian/".into(), ..status.repos[0].clone() });
+    let page = setup_page(&status, "lab1.example.org:3142", str::to_owned, NOW);
+    assert_contains(&page, &["http://lab1.example.org:3142/-/setup", "http://lab1.example.org:3142/fedora/"]);
+    assert!(!page.contains("3142/http:"), "{page}");
+    for loopback in ["127.0.0.1:3142", "[::1]:3142", "localhost:3142"] {
+        let page = setup_page(&status, loopback, str::to_owned, NOW);
+        assert!(page.contains("http://192.0.2.1:3142/-/setup") && !page.contains(loopback), "{page}");
     }
-    assert!(page.contains("<section id=helper aria-labelledby=helper-heading hidden>"), "there is nothing to show");
-    assert!(!page.contains("Cached in the site"), "it is alone");
-}
-
-#[test]
-fn a_node_that_nobody_has_used_says_how_to_begin() {
-    let mut status = Status::example();
-    status.site.history.total.requests = 1;
-    assert!(!rendered(&status, &Health::default()).contains("/-/setup"));
-    status.site.history.total.requests = 0;
-    let page = rendered(&status, &Health::default());
-    assert!(
-        page.contains("<code>curl -fsS --connect-timeout 5 http://192.0.2.1:3142/-/setup | sudo sh</code>"),
-        "{page}"
+    status.node.address = "127.0.0.1:3142".into();
+    assert_contains(
+        &setup_page(&status, "127.0.0.1:3142", str::to_owned, NOW),
+        &["works only on the node's own machine"],
     );
-    assert!(page.contains("<code>imirror site show</code>"), "{page}");
 }
 
 #[test]
-fn the_sums_of_the_site_are_shown_on_every_node() {
+fn untrusted_text_is_never_markup_and_nothing_is_loaded_from_elsewhere() {
+    let text = || String::from("\"><script>alert('&')</script>");
+    let url = || format!("http://example.org/{}/%22%3E%3Cscript%3E", text());
     let mut status = Status::example();
-    let mut other = status.site.nodes[0].clone();
-    (other.id, other.name, other.objects, other.bytes) = ("x".into(), "lab2".into(), 289, 4 << 30);
-    status.site.nodes.push(other);
-    let page = rendered(&status, &Health::default());
-    assert!(page.contains("<dt>Cached in the site</dt><dd>16.0 GiB</dd><dd class=note>5,000 objects on 2 nodes</dd>"));
-    assert!(page.contains("<a href=\"http://192.0.2.1:3142/-/\">lab2</a>"), "{page}");
-}
+    (status.node.name, status.node.version, status.node.address, status.permit) = (text(), text(), text(), text());
+    (status.downloads[0].url, status.downloads[0].source) = (url(), format!("SIBLING_HIT/{}", text()));
+    status.popular.push(PopularPackage { name: text(), demand: 1.0, copies: 1 });
+    status.repos.push(Repo { name: "<script>".into(), upstreams: vec![text()], metalink: None, roots: vec![] });
+    (status.repos[0].name, status.repos[0].metalink) = (text(), Some(text()));
+    status.errors.push(Failure { at: NOW, what: url(), why: text(), times: 1 });
+    status.recent_requests.push(RecentRequest { at: NOW, url: url(), outcome: Outcome::Hit, bytes: 1 });
+    status.clients.push(Client {
+        name: text(),
+        host_name: Some(text()),
+        client_version: Some(text()),
+        ..Client::default()
+    });
+    status.refused.push(RefusedClient { name: text(), times: 1, last_seen: NOW });
+    status.site.servers.push(ServerSavings { name: text(), requests: 1, bytes: 1, bytes_saved: 1 });
+    status.site.down.push(stopped_node(&text()));
+    status.cache.shares = [(text(), 1), ("images".into(), 1)].into();
+    (status.helper.enabled, status.helper.doing, status.helper.missing) = (true, text(), vec![text()]);
+    status.helper.current = Some(status.downloads[0].clone());
+    let (details, first) = (status.site.down[0].details.clone(), status.site.nodes[0].clone());
+    status.site.nodes.push(Member { id: text(), name: text(), address: text(), state: text(), details, ..first });
+    let entries = vec![format!("{0}: {0}", text())];
+    let health = Health { degraded: entries.clone(), unreachable: entries.clone(), checksum_mismatches: entries };
 
-#[test]
-fn nothing_that_came_from_outside_is_markup_and_nothing_is_loaded_from_elsewhere() {
-    let evil = "\"><script>alert('&')</script>";
-    let mut status = Status::example();
-    let pages = {
-        status.node.name = evil.into();
-        status.node.version = evil.into();
-        status.node.address = evil.into();
-        status.downloads[0].url = format!("http://example.org/{evil}");
-        status.downloads[0].source = evil.into();
-        status.downloads = vec![status.downloads[0].clone(); ROWS_MAX + 7];
-        let mut other = status.site.nodes[0].clone();
-        (other.id, other.name, other.address, other.state) = ("x".into(), evil.into(), evil.into(), evil.into());
-        status.site.nodes.push(other);
-        status.popular.push(PopularPackage { name: evil.into(), demand: 1.0, copies: 1 });
-        (status.repos[0].name, status.repos[0].metalink) = (evil.into(), Some(evil.into()));
-        status.repos.push(Repo {
-            name: format!("http://example.org/{evil}"),
-            upstreams: vec![evil.into()],
-            ..status.repos[0].clone()
-        });
-        status.repos[1].metalink = None;
-        status.errors.push(Failure { at: NOW, what: evil.into(), why: evil.into(), times: 1 });
-        let health = Health { degraded: vec![evil.into()], unreachable: vec![evil.into(), format!("x: {evil}")] };
-        status.permit = evil.into();
-        let request = Request {
-            at: NOW,
-            client: evil.into(),
-            url: evil.into(),
-            status: 200,
-            bytes: 1,
-            outcome: None,
-            from: None,
-            node: None,
-        };
-        let reason = Reason { at: NOW, url: evil.into(), why: evil.into() };
-        let now = Lookup { url: evil.into(), would: evil.into(), nodes: vec![evil.into()], ..Lookup::default() };
-        let found = vec![ExplainedFile { now, requests: vec![request], reasons: vec![reason] }];
-        let found = Ok(Explanation { name: evil.into(), found, more: 1 });
-        [
-            rendered(&status, &health),
-            clients_page(&status, evil, evil),
-            explanation_page(&status, evil, &found, NOW),
-            explanation_page(&status, evil, &Err(Fault::bad_request(evil)), NOW),
-        ]
-    };
-    for page in pages {
-        assert!(!page.contains("<script>") && !page.contains("'&'"), "{page}");
+    let (outcome, from, node) = (Some(Outcome::Miss), Some(text()), Some(text()));
+    let requests = vec![Request { at: NOW, client: text(), url: url(), status: 200, bytes: 1, outcome, from, node }];
+    let now = Lookup { url: url(), would: text(), nodes: vec![text()], ..Lookup::default() };
+    let found = vec![ExplainedFile { now, requests, reasons: vec![Reason { at: NOW, url: url(), why: text() }] }];
+    let files = vec![CachedFile { name: text(), url: url(), bytes: 1, copies: 1, hits: 1, last_used: NOW }];
+    let listing = FileListing { files, total: 9, is_total_exact: false, unanswered: vec![text()] };
+    let query = ListQuery { pattern: text(), limit: 1, ..ListQuery::default() };
+    let static_pages = [
+        setup_page(&status, &text(), str::to_owned, NOW),
+        explanation_page(&status, &text(), &Ok(Explanation { name: text(), found, more: 1, is_partial: true }), NOW),
+        explanation_page(&status, &text(), &Ok(Explanation::default()), NOW),
+        explanation_page(&status, &text(), &Err(Fault::bad_request(text())), NOW),
+        files_page(&status, &query, &Ok(listing), NOW),
+        files_page(&status, &query, &Ok(FileListing::default()), NOW),
+        files_page(&status, &query, &Err(Fault::bad_request(text())), NOW),
+    ];
+    for page in LIVE_PAGES.iter().map(|page| render_live_page(page.path, &status, &health)).chain(static_pages) {
+        for forbidden in ["<script>", "'&'", "<style", " style=", " onclick", " onload", "javascript:"] {
+            assert!(!page.contains(forbidden), "{forbidden} is in\n{page}");
+        }
         for source in page.split(" src=").skip(1).chain(page.split("<link ").skip(1)) {
             let source = source.split('>').next().unwrap();
             assert!(source.starts_with("/-/assets/") || source.contains(" href=/-/assets/"), "{source}");
         }
-        for inline in ["<style", " style=", " onclick", " onload", "javascript:"] {
-            assert!(!page.contains(inline), "{inline}");
-        }
     }
 }
 
 #[test]
-fn an_event_is_bounded_and_has_every_section_of_the_page() {
-    let long = "é&".repeat(10_000);
+fn update_event_is_bounded_and_has_every_section_of_the_overview() {
+    let long = "é&".repeat(1000);
     let mut status = Status::example();
     status.downloads[0].url = format!("http://example.org/{long}/{long}");
     status.downloads[0].source.clone_from(&long);
-    status.downloads = vec![status.downloads[0].clone(); 10_000];
+    status.downloads = vec![status.downloads[0].clone(); 1000];
     status.site.nodes = vec![status.site.nodes[0].clone(); 1000];
+    status.site.down = vec![stopped_node(&long); 100];
     status.errors = vec![Failure { at: NOW, what: long.clone(), why: long, times: 1 }; 20];
-    let health = Health::default();
-    let view = View { status: &status, health: &health, hours: &[], now: NOW };
-    let mut history = History::default();
-    history.record(NOW, TrafficTotals::default());
-    let json = update_event(&view, &history.recent(TimeSpan::Hour, NOW));
-    assert!(json.len() < 512 * 1024, "{}", json.len());
-    assert!(!json.contains('\n'), "an event is one line");
-    let parsed: serde_json::Value = serde_json::from_str(&json).unwrap();
-    let page = overview_page(&view);
-    for (id, body) in parsed["sections"].as_object().unwrap() {
-        assert!(page.contains(&format!("id={id}")) && page.contains(body.as_str().unwrap()), "{id}");
+    let view = View { status: &status, health: &Health::default(), hours: &[], now: NOW };
+    let json = update_event(&view, &History::default().recent(TimeSpan::Hour, NOW));
+    assert!(json.len() < 128 * 1024 && !json.contains('\n'), "{}", json.len());
+    let (event, page): (serde_json::Value, _) = (serde_json::from_str(&json).unwrap(), OVERVIEW.render(&view));
+    for (id, body) in event["sections"].as_object().unwrap() {
+        assert_contains(&page, &[&format!("id={id}"), body.as_str().unwrap()]);
     }
-    assert_eq!(parsed["recent"]["upstream"].as_array().unwrap().len(), 2);
-}
-
-#[test]
-fn the_recipes_are_for_the_node_as_the_reader_reached_it() {
-    let mut status = Status::example();
-    let discovered = Repo { name: "http://example.org/debian/".into(), ..status.repos[0].clone() };
-    status.repos.push(discovered);
-    let page = clients_page(&status, "lab1.example.org:3142", "");
-    assert!(!page.contains("3142/http:"), "{page}");
-    for text in [
-        "<code>curl -fsS --connect-timeout 5 http://lab1.example.org:3142/-/setup | sudo sh</code>",
-        "Acquire::http::Proxy \"http://lab1.example.org:3142\";",
-        "proxy=http://lab1.example.org:3142",
-        "http://lab1.example.org:3142/fedora/",
-        "http://lab1.example.org:3142/-/proxy.pac",
-    ] {
-        assert!(page.contains(text), "{text} is not in\n{page}");
-    }
-    for client in family::clients() {
-        assert!(page.contains(&text(client.title)));
-    }
+    assert_eq!(event["recent"]["upstream"].as_array().unwrap().len(), 2);
 }

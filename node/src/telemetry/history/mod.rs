@@ -3,6 +3,7 @@
 //! The counters are sampled every few seconds. The web UI's chart and the savings figures are computed from this data.
 //! Only the `file` submodule does I/O.
 
+mod archive;
 mod file;
 mod ring;
 mod site;
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::status::Traffic;
 use crate::os::clock::Timestamp;
+pub use archive::TrafficArchive;
 pub use file::{HistoryChanges, HistoryFile};
 use ring::Ring;
 pub use site::{SiteHistory, TotalsByNode};
@@ -71,6 +73,25 @@ pub struct Series {
 }
 
 impl Series {
+    /// Converts the totals of consecutive intervals to rates. The last interval contains `now`.
+    fn from_totals(start: u64, step: u64, totals: &[Option<TrafficTotals>], now: Timestamp) -> Self {
+        // The last interval is incomplete, so divide by its elapsed time. Use at least two seconds, because one sample
+        // covers about that long.
+        let elapsed = (now.unix_seconds() % step).clamp(2, step);
+        let seconds = |i: usize| if i + 1 == totals.len() { elapsed } else { step };
+        let rates = |pick: fn(&TrafficTotals) -> u64| {
+            totals.iter().enumerate().map(|(i, sums)| sums.map(|sums| pick(&sums) / seconds(i))).collect()
+        };
+        Self {
+            start,
+            step,
+            memory: rates(|sums| sums.bytes_from_memory),
+            disk: rates(|sums| sums.bytes_from_disk),
+            peers: rates(|sums| sums.bytes_from_peers),
+            upstream: rates(|sums| sums.bytes_from_upstream),
+        }
+    }
+
     /// Adds another node's rates to the intervals with the same start times. The two nodes' clocks are assumed to
     /// agree.
     pub fn add(&mut self, other: &Self) {
@@ -178,22 +199,7 @@ impl History {
     pub fn series(&self, span: TimeSpan, now: Timestamp) -> Series {
         let ring = self.ring(span);
         let (start, sums) = ring.last(now.unix_seconds());
-        // The last interval is incomplete, so divide by its elapsed time. Use at least two seconds, because one sample
-        // covers about that long.
-        let begun = (now.unix_seconds() % ring.step).clamp(2, ring.step);
-        let seconds = |i: usize| if i + 1 == sums.len() { begun } else { ring.step };
-        let rate = |pick: fn(&TrafficTotals) -> u64, i: usize, sums: &Option<TrafficTotals>| {
-            sums.map(|sums| pick(&sums) / seconds(i))
-        };
-        let rates = |pick| sums.iter().enumerate().map(|(i, sums)| rate(pick, i, sums)).collect();
-        Series {
-            start,
-            step: ring.step,
-            memory: rates(|sums| sums.bytes_from_memory),
-            disk: rates(|sums| sums.bytes_from_disk),
-            peers: rates(|sums| sums.bytes_from_peers),
-            upstream: rates(|sums| sums.bytes_from_upstream),
-        }
+        Series::from_totals(start, ring.step, &sums, now)
     }
 
     /// Returns only the last two intervals of [`History::series`].

@@ -36,6 +36,11 @@ pub struct SiteHistory {
 }
 
 impl PersistentTotals {
+    /// Returns whether `today` covers the day that began at `midnight`.
+    pub fn is_for_day(&self, midnight: Timestamp) -> bool {
+        self.midnight.since(midnight).max(midnight.since(self.midnight)) < SAME_DAY
+    }
+
     /// Merges two snapshots of the same node's totals, keeping the more recent values.
     fn merge(&mut self, other: &Self) {
         self.total = self.total.max(&other.total);
@@ -106,10 +111,8 @@ impl SiteHistory {
 
     /// Sums the totals of all nodes, both for the day that began at `midnight` and for all time.
     pub fn site_totals(&self, midnight: Timestamp) -> PersistentTotals {
-        let is_today =
-            |kept: &PersistentTotals| kept.midnight.since(midnight).max(midnight.since(kept.midnight)) < SAME_DAY;
         let sum = |sum: PersistentTotals, kept: &PersistentTotals| PersistentTotals {
-            today: if is_today(kept) { sum.today.plus(&kept.today) } else { sum.today },
+            today: if kept.is_for_day(midnight) { sum.today.plus(&kept.today) } else { sum.today },
             total: sum.total.plus(&kept.total),
             midnight,
         };

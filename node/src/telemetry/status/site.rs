@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Cache, Client, Download, Failure, Health, PersistentTotals, Prefetcher, RefusedClient, Repo, Site, Status,
+    Cache, Client, Download, Failure, Health, PersistentTotals, PopularPackage, Prefetcher, RecentRequest,
+    RefusedClient, Repo, ServerSavings, Site, Status,
 };
 
 /// The summary of a node's status that it sends to its peers for display.
@@ -22,10 +23,12 @@ pub struct Report {
     pub errors: Vec<Failure>,
     pub repos: Vec<Repo>,
     pub helper: Prefetcher,
-    /// A copy of the node's [`Health::degraded`].
-    pub degraded: Vec<String>,
+    #[serde(flatten)]
+    pub health: Health,
     pub clients: Vec<Client>,
     pub refused: Vec<RefusedClient>,
+    pub popular: Vec<PopularPackage>,
+    pub recent_requests: Vec<RecentRequest>,
 }
 
 /// The output of `imirror clients`.
@@ -55,8 +58,30 @@ impl From<Status> for Clients {
     }
 }
 
-/// The maximum number of downloads, repositories or clients in each list of a `Report`.
+/// The maximum number of downloads, repositories or refused clients in each list of a `Report`.
 const REPORTED_MAX: usize = 100;
+
+/// The maximum number of upstream servers in a table that covers several runs or nodes.
+const SUMMED_SERVERS_MAX: usize = 200;
+
+impl ServerSavings {
+    /// Adds up the entries with the same name, and returns the servers with the most bytes in descending order.
+    pub fn sum_by_name<'a>(servers: impl Iterator<Item = &'a Self>) -> Vec<Self> {
+        let mut sums: BTreeMap<&str, Self> = BTreeMap::new();
+        for server in servers {
+            let add = |sum: &mut Self| {
+                sum.requests = sum.requests.saturating_add(server.requests);
+                sum.bytes = sum.bytes.saturating_add(server.bytes);
+                sum.bytes_saved = sum.bytes_saved.saturating_add(server.bytes_saved);
+            };
+            sums.entry(&server.name).and_modify(add).or_insert_with(|| server.clone());
+        }
+        let mut sums: Vec<Self> = sums.into_values().collect();
+        sums.sort_by_key(|server| std::cmp::Reverse(server.bytes));
+        sums.truncate(SUMMED_SERVERS_MAX);
+        sums
+    }
+}
 
 impl Report {
     /// Builds a node's report from its status and health.
@@ -68,21 +93,44 @@ impl Report {
             mut repos,
             helper: prefetcher,
             cache,
-            mut clients,
+            clients,
             mut refused,
+            popular,
+            recent_requests,
             ..
         } = status;
         downloads.truncate(REPORTED_MAX);
         repos.truncate(REPORTED_MAX);
-        clients.truncate(REPORTED_MAX);
         refused.truncate(REPORTED_MAX);
-        let (cache, degraded) = (Some(cache), health.degraded);
-        Self { downloads, history, cache, errors, repos, helper: prefetcher, degraded, clients, refused }
+        Self {
+            downloads,
+            history,
+            cache: Some(cache),
+            errors,
+            repos,
+            helper: prefetcher,
+            health,
+            clients,
+            refused,
+            popular,
+            recent_requests,
+        }
     }
 }
 
 impl Site {
-    /// Returns one message for each other site that has been discovered on this network.
+    /// Returns the number of nodes that respond, including those that are being drained.
+    pub fn running_nodes(&self) -> usize {
+        self.nodes.iter().filter(|node| matches!(node.state.as_str(), "alive" | "draining")).count()
+    }
+
+    /// Returns the zone of the reporting node, which is listed first.
+    pub fn own_zone(&self) -> &str {
+        self.nodes.first().map_or("", |node| &node.details.zone)
+    }
+
+    /// Returns one message for each other site that has been discovered on this network. A site that is in use is
+    /// never advised to join another, because it would lose its token and its history.
     pub fn other_sites(&self) -> Vec<String> {
         let mut sites: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for neighbour in &self.neighbours {
@@ -92,9 +140,14 @@ impl Site {
             [first, rest @ ..] if !rest.is_empty() => format!("{first} and {} more", rest.len()),
             names => names.concat(),
         };
+        let is_in_use = self.nodes.len() + self.down.len() > 1 || self.history.total.requests > 0;
+        let advice = match is_in_use {
+            true => "To add it, run `imirror site show` here, and its join command there",
+            false => "To join it, run `imirror site show` there",
+        };
         let site = |mut its: Vec<&str>| {
             its.sort_unstable();
-            format!("another site was found ({}). To join it, run `imirror site show` there", names(&its))
+            format!("another site was found ({}). {advice}", names(&its))
         };
         sites.into_values().map(site).collect()
     }
@@ -102,9 +155,9 @@ impl Site {
 
 /// Site-wide views, which combine this node's status with the reports received from its peers.
 impl Status {
-    /// Returns whether the site has other nodes, counting those that disappeared recently.
+    /// Returns whether the site has other nodes, counting those that are down.
     pub fn has_peers(&self) -> bool {
-        self.site.nodes.len() + self.site.gone.len() > 1
+        self.site.nodes.len() + self.site.down.len() > 1
     }
 
     /// Returns the downloads in progress, each with the name of its node. This node's downloads come first.
@@ -142,7 +195,8 @@ impl Status {
         let own = self.clients.iter().map(|client| (self.node.name.as_str(), client));
         let others = self.reports().flat_map(|(name, it)| it.clients.iter().map(move |client| (name, client)));
         let mut all: BTreeMap<&str, (&str, Client)> = BTreeMap::new();
-        for (node, client) in own.chain(others) {
+        let absent = self.site.clients_of_absent_nodes.iter().map(|it| (it.node.as_str(), &it.client));
+        for (node, client) in own.chain(others).chain(absent) {
             let Some((last, sum)) = all.get_mut(client.name.as_str()) else {
                 all.insert(&client.name, (node, client.clone()));
                 continue;
@@ -177,10 +231,57 @@ impl Status {
 
     /// Returns the reasons why peers are degraded, each with the name of the peer.
     pub fn degraded_peers(&self) -> Vec<(&str, &str)> {
-        self.reports().flat_map(|(name, it)| it.degraded.iter().map(move |why| (name, why.as_str()))).collect()
+        self.reports().flat_map(|(name, it)| it.health.degraded.iter().map(move |why| (name, why.as_str()))).collect()
+    }
+
+    /// Returns the entries of one list in the health of every node, each with the name of its node. `own` is the health
+    /// of this node.
+    pub fn site_health<'a>(&'a self, own: &'a Health, list: fn(&Health) -> &Vec<String>) -> Vec<(&'a str, &'a str)> {
+        let all =
+            std::iter::once((self.node.name.as_str(), own)).chain(self.reports().map(|(name, it)| (name, &it.health)));
+        all.flat_map(|(name, health)| list(health).iter().map(move |entry| (name, entry.as_str()))).collect()
+    }
+
+    /// Returns the latest requests to all nodes, each with the name of its node, newest first.
+    pub fn site_requests(&self) -> Vec<(&str, &RecentRequest)> {
+        let own = self.recent_requests.iter().map(|request| (self.node.name.as_str(), request));
+        let others =
+            self.reports().flat_map(|(name, it)| it.recent_requests.iter().map(move |request| (name, request)));
+        let mut all: Vec<_> = own.chain(others).collect();
+        all.sort_by_key(|(_, request)| std::cmp::Reverse(request.at));
+        all
+    }
+
+    /// Returns every entry for a client, whichever node reported it.
+    pub fn clients_mut(&mut self) -> impl Iterator<Item = &mut Client> {
+        let reports = self.site.nodes.iter_mut().filter_map(|node| node.report.as_mut());
+        let absent = self.site.clients_of_absent_nodes.iter_mut().map(|it| &mut it.client);
+        self.clients.iter_mut().chain(reports.flat_map(|report| &mut report.clients)).chain(absent)
+    }
+
+    /// Completes the copies of the popular packages. Only a node that has served a package knows which file to count.
+    pub fn merge_reported_copies(&mut self) {
+        let reports = self.site.nodes.iter().filter_map(|node| node.report.as_ref());
+        for reported in reports.flat_map(|report| &report.popular) {
+            if let Some(package) = self.popular.iter_mut().find(|package| package.name == reported.name) {
+                package.copies = package.copies.max(reported.copies);
+            }
+        }
     }
 
     fn reports(&self) -> impl Iterator<Item = (&str, &Report)> {
         self.site.nodes.iter().filter_map(|node| Some((node.name.as_str(), node.report.as_ref()?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn report_of_an_older_node_is_accepted() {
+        let report: Report = serde_json::from_str(r#"{"flights":[],"degraded":["disk full"],"clients":[]}"#).unwrap();
+        assert_eq!(report.health, Health { degraded: vec!["disk full".into()], ..Health::default() });
+        assert_eq!(serde_json::to_value(report).unwrap()["degraded"][0], "disk full");
     }
 }

@@ -18,6 +18,9 @@ pub struct Explanation {
     pub found: Vec<ExplainedFile>,
     /// The number of additional matching files that are not listed.
     pub more: u64,
+    /// Whether nothing has this name, so that the files match it only in part.
+    #[serde(default)]
+    pub is_partial: bool,
 }
 
 /// A matching file with its current state and its history.
@@ -60,8 +63,11 @@ pub struct Reason {
 }
 
 impl Explanation {
-    /// Removes the client addresses, because the packages that a machine installs are private information.
-    pub fn without_clients(mut self) -> Self {
+    /// Removes what only an administrator may see. That is the client addresses, because the packages that a machine
+    /// installs are private, and the partial matches that are neither cached nor listed, which may be private packages.
+    pub fn for_public(mut self) -> Self {
+        let is_public = |file: &Lookup| file.stored.is_some() || file.copies_elsewhere > 0 || file.said.is_some();
+        self.found.retain(|found| !self.is_partial || is_public(&found.now));
         self.found.iter_mut().flat_map(|found| &mut found.requests).for_each(|request| request.client.clear());
         self
     }
@@ -85,12 +91,6 @@ impl Request {
 }
 
 impl ExplainedFile {
-    /// Returns the file name, which is the last segment of the URL's path.
-    pub fn file(&self) -> &str {
-        let url = self.now.url.split('?').next().unwrap_or_default();
-        url.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or(url)
-    }
-
     /// Describes the file as pairs of a label and a line of text. Continuation lines have an empty label. `ago` formats
     /// timestamps and `bytes` formats sizes.
     pub fn lines(

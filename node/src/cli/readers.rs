@@ -1,0 +1,108 @@
+//! The subcommands that show the site: `nodes`, `clients`, `list` and `why`. They work without root, as do `status` and
+//! `top`, because the web UI shows the same information to every permitted client.
+
+use std::io::{self, Write};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+
+use super::{Output, control, print, print_quote_hint, request, screen, tables};
+use crate::config::public_socket_path;
+use crate::os::clock::Clock;
+use crate::server::pages::percent_encode;
+use crate::server::queries::list_query_string;
+use crate::telemetry::status::{Clients, Explanation, FileListing, ListOrder, ListQuery, RemovedNode, Status};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum NodesCommand {
+    /// Remove a node that is down from the list.
+    ///
+    /// A node that stops stays listed on all nodes until it is uninstalled or removed with this command. Its traffic
+    /// remains part of the site's totals, and it is listed again if it returns. Requires root or the node's user.
+    #[command(after_help = "Example:\n  sudo imirror nodes remove lab3")]
+    Remove {
+        /// The name, address or ID of the node.
+        #[arg(required_unless_present = "is_self")]
+        node: Option<String>,
+        /// Remove this node, which is about to be stopped for good.
+        #[arg(long = "self", conflicts_with = "node")]
+        is_self: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ListArgs {
+    /// A package, an image, or any part of a URL. Letter case is ignored, and `*` stands for any text.
+    pattern: Option<String>,
+    /// Sort by this column: names from A, and other columns from the highest or latest value.
+    #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
+    sort: ListOrder,
+    /// Reverse the order.
+    #[arg(long)]
+    reverse: bool,
+    /// Show at most this many files, up to 1000.
+    #[arg(long, value_name = "N", default_value_t = ListQuery::DEFAULT_LIMIT, value_parser = parse_limit)]
+    limit: usize,
+    #[command(flatten)]
+    output: Output,
+}
+
+fn parse_limit(text: &str) -> Result<usize, String> {
+    let limit = text.parse().ok().filter(|limit| (1..=ListQuery::LIMIT_MAX).contains(limit));
+    limit.ok_or_else(|| format!("expected a number from 1 to {}", ListQuery::LIMIT_MAX))
+}
+
+/// Returns the socket for a read-only subcommand: the control socket if this user can open it, and otherwise the public
+/// socket of the same node. With `may_use_service`, the public socket of the system service is the last resort, even if
+/// the configuration is unreadable. If no socket works, the result is such that the error explains why.
+pub(super) fn socket_for_reading(control: anyhow::Result<PathBuf>, may_use_service: bool) -> anyhow::Result<PathBuf> {
+    let own = control.iter().flat_map(|control| [control.clone(), public_socket_path(control)]);
+    let service = may_use_service.then(|| public_socket_path(Path::new(control::SERVICE_SOCKET)));
+    let open = own.chain(service).find(|socket| UnixStream::connect(socket).is_ok());
+    open.map_or(control, Ok)
+}
+
+pub(super) fn show_nodes(socket: &Path, output: Output) -> anyhow::Result<()> {
+    let status: Status = request(socket, "GET", "/-/api/status")?;
+    print(&status.site, output, tables::format_nodes)
+}
+
+pub(super) fn show_clients(socket: &Path, output: Output) -> anyhow::Result<()> {
+    let status: Status = request(socket, "GET", "/-/api/status")?;
+    print(&Clients::from(status), output, |clients| tables::format_clients(clients, Clock::system().now()))
+}
+
+pub(super) fn list_files(socket: &Path, arguments: ListArgs) -> anyhow::Result<()> {
+    let ListArgs { pattern, sort, reverse, limit, output } = arguments;
+    let query = ListQuery { pattern: pattern.unwrap_or_default(), order: sort, is_reversed: reverse, limit };
+    let listing: FileListing = request(socket, "GET", &format!("/-/api/list?{}", list_query_string(&query)))?;
+    print(&listing, output, |listing| tables::format_listing(listing, &query.pattern, Clock::system().now()))
+}
+
+pub(super) fn explain(socket: &Path, name: &str, output: Output) -> anyhow::Result<ExitCode> {
+    let explanation: Explanation = request(socket, "GET", &format!("/-/api/why?{}", percent_encode(name)))?;
+    print(&explanation, output, |explanation| screen::format_explanation(explanation, Clock::system().now()))?;
+    if explanation.found.iter().flat_map(|file| &file.requests).any(|request| request.client.is_empty()) {
+        let _ = writeln!(io::stderr(), "imirror: to see which clients made these requests, run this command as root");
+    }
+    if explanation.found.is_empty() {
+        print_quote_hint();
+        return Ok(ExitCode::FAILURE);
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Takes a node off the site's list. Without `node`, the node at `socket` removes itself.
+pub(super) fn remove_node(socket: &Path, node: Option<&str>) -> anyhow::Result<RemovedNode> {
+    let query = node.map_or_else(|| "self".into(), |node| format!("node={}", percent_encode(node)));
+    let path = format!("/-/api/remove-node?{query}");
+    // A timeout keeps a hung node from blocking its own uninstallation.
+    super::parse_response(control::request_with_timeout(
+        socket,
+        "POST",
+        &path,
+        Some(std::time::Duration::from_secs(10)),
+    )?)
+}

@@ -1,0 +1,60 @@
+//! Detects settings that are valid but probably do not do what the administrator intends.
+
+use std::path::Path;
+
+use super::Config;
+use super::raw::RawSettings;
+
+/// Endings of the copies that editors and package managers leave behind, and of files that were disabled on purpose.
+const BACKUP_ENDINGS: [&str; 10] =
+    ["~", ".bak", ".orig", ".old", ".swp", ".disabled", ".example", ".rpmnew", ".rpmsave", ".md"];
+
+/// Returns a warning for each file in `dir/conf.d` that is ignored because of its name.
+pub(super) fn ignored_drop_ins(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir.join("conf.d")).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
+    paths.sort();
+    let warning = |path: &Path| {
+        let name = path.file_name()?.to_string_lossy();
+        let is_intended = name.ends_with(".toml")
+            || name.starts_with('.')
+            || name == "README"
+            || name.contains(".dpkg-")
+            || BACKUP_ENDINGS.iter().any(|ending| name.ends_with(ending));
+        let (path, renamed) = (path.display(), path.with_extension("toml"));
+        (!is_intended).then(|| {
+            format!("{path} is ignored, because only *.toml files are read. Rename it to {}", renamed.display())
+        })
+    };
+    paths.iter().filter_map(|path| warning(path)).collect()
+}
+
+/// Returns the warnings about `[helper] prepopulate`.
+pub(super) fn prepopulate_warnings(settings: &RawSettings, config: &Config) -> Vec<String> {
+    let (names, key) = (&config.helper.prepopulate, "helper.prepopulate");
+    let Some(origin) = settings.settings.get(key).map(|setting| &setting.origin) else { return Vec::new() };
+    let is_separator = |c: char| c == ',' || c == ';' || c.is_whitespace();
+    let joined = names.iter().filter(|name| name.contains(is_separator)).map(|name| {
+        let separate: Vec<&str> = name.split(is_separator).filter(|part| !part.is_empty()).collect();
+        format!("{origin}: `{key}` has {name:?}, which matches no package. Quote each name: {separate:?}")
+    });
+    let unused = (!names.is_empty() && !config.helper.enabled).then(|| {
+        format!(
+            "{origin}: `{key}` applies only to `imirror prefetch run` while prefetching is off. To prefetch these \
+             packages automatically, set `enabled = true` under [helper]."
+        )
+    });
+    joined.chain(unused).collect()
+}
+
+/// Returns advice if `text` has a character that was probably pasted from a web page or a word processor.
+pub(super) fn pasted_character_hint(text: &str) -> Option<&'static str> {
+    text.chars().find_map(|c| match c {
+        '“' | '”' | '„' | '‘' | '’' => Some("has curly quotes, so replace them with \""),
+        '\u{a0}' | '\u{2007}' | '\u{202f}' => Some("has a no-break space, so replace it with an ordinary space"),
+        '\u{2000}'..='\u{200d}' | '\u{2060}' | '\u{3000}' | '\u{feff}' => {
+            Some("has an invisible or unusual space character, so type it again")
+        }
+        _ => None,
+    })
+}

@@ -1,0 +1,108 @@
+//! Finds the host names of clients by reverse DNS. Lookups happen only while somebody views the status, and a slow
+//! resolver delays that view only briefly. The names are for display: whoever controls an address can choose its name.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+/// How long a name, or the absence of one, is remembered.
+const NAME_TTL: Duration = Duration::from_secs(1800);
+
+/// How long a status request waits for the lookups that it starts. Later results appear in the next status.
+const LOOKUP_WAIT: Duration = Duration::from_millis(300);
+
+/// The number of concurrent lookups.
+const THREADS_MAX: u32 = 4;
+
+/// The maximum number of addresses that are remembered.
+const ADDRESSES_MAX: usize = 8192;
+
+/// The maximum length of a host name (RFC 1035, section 2.3.4).
+const NAME_LEN_MAX: usize = 253;
+
+type NamesByAddress = HashMap<IpAddr, (Option<String>, Instant)>;
+
+pub(super) struct HostNames {
+    names: Arc<Mutex<NamesByAddress>>,
+    /// Each running lookup thread holds one permit.
+    threads: Arc<Semaphore>,
+    resolve: fn(IpAddr) -> Option<String>,
+}
+
+impl HostNames {
+    /// Uses the system's resolver, which also covers `/etc/hosts` and multicast DNS where they are configured.
+    pub(super) fn system() -> Self {
+        Self::with_resolver(|address| dns_lookup::lookup_addr(&address).ok())
+    }
+
+    fn with_resolver(resolve: fn(IpAddr) -> Option<String>) -> Self {
+        Self { names: Arc::default(), threads: Arc::new(Semaphore::new(THREADS_MAX as usize)), resolve }
+    }
+
+    /// Returns the known name of the client with this address.
+    pub(super) fn name_of(&self, address: &str) -> Option<String> {
+        self.names.lock().get(&address.parse().ok()?)?.0.clone()
+    }
+
+    /// Looks up the addresses whose names are unknown or expired, unless earlier lookups are still running.
+    pub(super) async fn refresh(&self, addresses: Vec<IpAddr>) {
+        let Ok(mut permits) = self.threads.clone().try_acquire_many_owned(THREADS_MAX) else { return };
+        let queue = Arc::new(Mutex::new(self.unresolved(addresses)));
+        let threads = queue.lock().len().min(THREADS_MAX as usize);
+        for _ in 0..threads {
+            let (permit, queue, names, resolve) = (permits.split(1), queue.clone(), self.names.clone(), self.resolve);
+            let now = Instant::now();
+            // A thread of the runtime would delay the node's shutdown until its lookup had timed out. If no thread can
+            // be started, clients are shown by address.
+            let _ = std::thread::Builder::new().name("reverse DNS".into()).spawn(move || {
+                for address in std::iter::from_fn(|| queue.lock().pop()) {
+                    let name = resolve(address).filter(|name| is_host_name(name));
+                    names.lock().insert(address, (name, now));
+                }
+                drop(permit);
+            });
+        }
+        drop(permits);
+        let _ = tokio::time::timeout(LOOKUP_WAIT, self.threads.acquire_many(THREADS_MAX)).await;
+    }
+
+    /// Drops the names of former clients, and returns the addresses to look up, the first one last.
+    fn unresolved(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
+        addresses.truncate(ADDRESSES_MAX);
+        let mut names = self.names.lock();
+        *names = addresses.iter().filter_map(|address| names.remove_entry(address)).collect();
+        addresses.retain(|address| names.get(address).is_none_or(|(_, at)| at.elapsed() > NAME_TTL));
+        addresses.reverse();
+        addresses
+    }
+}
+
+/// Rejects names with unusual characters, and names that could be mistaken for the address of another client.
+fn is_host_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    (1..=NAME_LEN_MAX).contains(&name.len()) && name.bytes().all(is_allowed) && name.parse::<IpAddr>().is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_plain_names_of_current_clients_are_kept() {
+        let names = HostNames::with_resolver(|address| {
+            let names = ["pc1.example.org", "<b>\x1b[2J", "192.0.2.99"];
+            names.get(address.to_string().strip_prefix("192.0.2.")?.parse::<usize>().ok()?).map(ToString::to_string)
+        });
+        names.refresh((0..9).map(|i| IpAddr::from([192, 0, 2, i])).collect()).await;
+        drop(names.threads.acquire_many(THREADS_MAX).await);
+        let found = [0, 1, 2, 3].map(|i| names.name_of(&format!("192.0.2.{i}")));
+        assert_eq!(found, [Some("pc1.example.org".into()), None, None, None]);
+        assert_eq!(names.unresolved(vec![IpAddr::from([192, 0, 2, 3])]), Vec::<IpAddr>::new());
+        assert_eq!(names.name_of("192.0.2.0"), None);
+    }
+}

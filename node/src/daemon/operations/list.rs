@@ -1,0 +1,128 @@
+//! Implements `imirror list` in two rounds. First, each node scans its index and reports its leading matches. Then all
+//! nodes look up the files that lead overall, so that the copies and hits of each listed file cover the whole site.
+
+mod selection;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use imirror_protocol::MemberStatus;
+use tokio::time::Instant;
+
+use crate::content::KeyHash;
+use crate::daemon::{Components, peers};
+use crate::family::NamePattern;
+use crate::fault::Fault;
+use crate::store::{EntrySummary, run_blocking};
+use crate::telemetry::status::{FileListing, ListOrder, ListQuery};
+use selection::{FileUse, NodeMatches, Selection, merge_matches, with_site_use};
+
+/// The prefix of a query for a peer's leading matches. A [`ListQuery`] follows as JSON.
+const MATCHES_QUERY: &str = "list ";
+
+/// The prefix of a query for a peer's use of certain files. Their keys follow as JSON.
+const USE_QUERY: &str = "use ";
+
+/// How long a peer can take to scan its index, and to look up the listed files.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The maximum length of a pattern, in bytes.
+const PATTERN_LEN_MAX: usize = 1000;
+
+/// A cache with this many objects takes a noticeable time to scan, so the results of the last few scans are reused for
+/// a while. Copies, hits and removed files are always current, because they come from the second round.
+const LARGE_CACHE_OBJECTS: u64 = 100_000;
+const REUSED_SCANS_MAX: usize = 8;
+const SCAN_TTL: Duration = Duration::from_secs(60);
+
+/// The results of recent scans, newest first. The lock is held during a scan, so that only one runs at a time.
+#[derive(Default)]
+pub(in crate::daemon) struct RecentScans(Arc<tokio::sync::Mutex<VecDeque<(ListQuery, Instant, NodeMatches)>>>);
+
+impl Components {
+    /// Lists the repository content that the nodes of the site have cached.
+    ///
+    /// # Errors
+    /// Fails if the pattern is too long, or if this node's index cannot be read.
+    pub(super) async fn list_site_files(&self, query: ListQuery) -> Result<FileListing, Fault> {
+        let query = validate_query(query)?;
+        let members = self.site.status().members;
+        let text = format!("{MATCHES_QUERY}{}", serde_json::to_string(&query).unwrap_or_default());
+        let (own, others) = tokio::join!(
+            self.scan_index(query.clone()),
+            self.query_peers::<NodeMatches>(members.clone(), &text, SCAN_TIMEOUT)
+        );
+        let (answered, unanswered): (Vec<MemberStatus>, Vec<MemberStatus>) =
+            members.into_iter().partition(|member| others.iter().any(|(node, _)| *node == member.node));
+        let matches = std::iter::once(own?).chain(others.into_iter().map(|(_, matches)| matches)).collect();
+        let (files, total, is_total_exact) = merge_matches(matches, &query);
+
+        let keys: Vec<KeyHash> = files.iter().flat_map(|file| file.keys.iter().copied()).collect();
+        let text = format!("{USE_QUERY}{}", serde_json::to_string(&keys).unwrap_or_default());
+        let (own, others) = tokio::join!(
+            self.look_up_use(keys),
+            self.query_peers::<Vec<FileUse>>(answered.clone(), &text, LOOKUP_TIMEOUT)
+        );
+        let silent = answered.iter().filter(|member| others.iter().all(|(node, _)| *node != member.node));
+        let unanswered: Vec<String> = unanswered.iter().chain(silent).map(peers::member_name).collect();
+        let uses: Vec<Vec<FileUse>> = std::iter::once(own?).chain(others.into_iter().map(|(_, uses)| uses)).collect();
+        let files = with_site_use(files, &uses, unanswered.is_empty(), &query);
+        Ok(FileListing { files, total, is_total_exact, unanswered })
+    }
+
+    /// Responds to either query of a peer's `imirror list`. Returns `None` for other queries and on failure.
+    pub(in crate::daemon) async fn respond_to_list_query(&self, query: &str) -> Option<String> {
+        if let Some(json) = query.strip_prefix(USE_QUERY) {
+            return serde_json::to_string(&self.look_up_use(serde_json::from_str(json).ok()?).await.ok()?).ok();
+        }
+        let query = validate_query(serde_json::from_str(query.strip_prefix(MATCHES_QUERY)?).ok()?).ok()?;
+        serde_json::to_string(&self.scan_index(query).await.ok()?).ok()
+    }
+
+    async fn scan_index(&self, query: ListQuery) -> Result<NodeMatches, Fault> {
+        // The scan owns the guard, because it continues if the requester disconnects.
+        let mut recent = self.recent_scans.0.clone().lock_owned().await;
+        recent.retain(|(_, at, _)| at.elapsed() < SCAN_TTL);
+        if let Some((.., matches)) = recent.iter().find(|(known, ..)| *known == query) {
+            return Ok(matches.clone());
+        }
+        let (store, site) = (self.proxy.services().store.clone(), self.site.clone());
+        run_blocking("list the cached files", move || {
+            let copies_of = |key: &KeyHash| 1 + site.copies_elsewhere(key) as u64;
+            let (pattern, mut selection) = (NamePattern::new(&query.pattern), Selection::new(&query));
+            let add_entry = |entry: EntrySummary<'_>| {
+                // Other content is left out, because it would reveal what people browse.
+                if entry.class.is_repository_content() {
+                    selection.add(&entry, if query.order == ListOrder::Copies { copies_of(&entry.key) } else { 1 });
+                }
+            };
+            store.for_each_summary(|url| pattern.matches_url(url), add_entry)?;
+            let matches = selection.finish(copies_of);
+            if store.usage().objects >= LARGE_CACHE_OBJECTS {
+                recent.push_front((query, Instant::now(), matches.clone()));
+                recent.truncate(REUSED_SCANS_MAX);
+            }
+            Ok(matches)
+        })
+        .await
+    }
+
+    async fn look_up_use(&self, keys: Vec<KeyHash>) -> Result<Vec<FileUse>, Fault> {
+        let store = self.proxy.services().store.clone();
+        run_blocking("look up the listed files", move || {
+            let mut uses = Vec::new();
+            store.summarise_keys(&keys, |entry| uses.push(FileUse::from_entry(&entry)));
+            Ok(uses)
+        })
+        .await
+    }
+}
+
+fn validate_query(query: ListQuery) -> Result<ListQuery, Fault> {
+    if query.pattern.len() > PATTERN_LEN_MAX {
+        return Err(Fault::bad_request(format!("the pattern is longer than {PATTERN_LEN_MAX} bytes")));
+    }
+    Ok(ListQuery { limit: query.limit.clamp(1, ListQuery::LIMIT_MAX), ..query })
+}

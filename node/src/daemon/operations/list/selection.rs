@@ -1,0 +1,255 @@
+//! Picks the leading files of a list from a stream of index entries, and merges the results of several nodes. An object
+//! that is cached under several keys, or on several nodes, is one file. This module does no I/O.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::{HashMap, HashSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::content::KeyHash;
+use crate::family::display_name;
+use crate::os::clock::Timestamp;
+use crate::store::EntrySummary;
+use crate::telemetry::redaction::redact;
+use crate::telemetry::status::{CachedFile, ListOrder, ListQuery};
+
+/// The maximum number of keys whose hits count towards a file: its digest, and its URLs on several mirrors.
+const KEYS_MAX: usize = 8;
+
+/// The first 64 bits of an object's hash, which is enough to tell the files of a list apart.
+type ShortObjectId = u64;
+
+/// A matching file, as far as one or more nodes know it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct MatchedFile {
+    object: ShortObjectId,
+    url: String,
+    bytes: u64,
+    pub(super) keys: Vec<KeyHash>,
+    copies: u64,
+    hits: u64,
+    used_at: Timestamp,
+}
+
+/// One node's leading matches, and the number of all its matches.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct NodeMatches {
+    files: Vec<MatchedFile>,
+    total: u64,
+}
+
+/// One node's use of one key.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct FileUse {
+    object: ShortObjectId,
+    hits: u64,
+    used_at: Timestamp,
+}
+
+/// The value of a file in the sorted column. Lower values come first, unless the order is reversed.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum SortValue {
+    Name(String),
+    Number(Reverse<u64>),
+}
+
+/// The state of one scan. It holds at most twice the limit in files, and eight bytes for every other match.
+pub(super) struct Selection {
+    query: ListQuery,
+    files: HashMap<ShortObjectId, MatchedFile>,
+    /// The value of the last file within the limit, once there are more files than that.
+    cutoff: Option<SortValue>,
+    matched_objects: HashSet<ShortObjectId>,
+}
+
+impl FileUse {
+    pub(super) fn from_entry(entry: &EntrySummary<'_>) -> Self {
+        let object = entry.object.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        Self { object, hits: entry.hits, used_at: entry.used_at }
+    }
+}
+
+impl SortValue {
+    fn new(order: ListOrder, url: &str, bytes: u64, copies: u64, usage: FileUse) -> Self {
+        Self::Number(Reverse(match order {
+            ListOrder::Name => return Self::Name(display_name(url).to_lowercase()),
+            ListOrder::Size => bytes,
+            ListOrder::Copies => copies,
+            ListOrder::Hits => usage.hits,
+            ListOrder::LastUsed => usage.used_at.0,
+        }))
+    }
+}
+
+impl MatchedFile {
+    fn sort_value(&self, order: ListOrder) -> SortValue {
+        let usage = FileUse { object: self.object, hits: self.hits, used_at: self.used_at };
+        SortValue::new(order, &self.url, self.bytes, self.copies, usage)
+    }
+
+    /// Merges another key of the same object, or the same object on another node.
+    fn merge(&mut self, other: Self) {
+        // The shortest URL is the most readable, such as the tag of an image instead of its digest.
+        if (other.url.len(), &other.url) < (self.url.len(), &self.url) {
+            self.url = other.url;
+        }
+        for key in other.keys {
+            if self.keys.len() < KEYS_MAX && !self.keys.contains(&key) {
+                self.keys.push(key);
+            }
+        }
+        self.copies = self.copies.max(other.copies);
+        self.hits = self.hits.saturating_add(other.hits);
+        self.used_at = self.used_at.max(other.used_at);
+    }
+}
+
+impl Selection {
+    pub(super) fn new(query: &ListQuery) -> Self {
+        Self { query: query.clone(), files: HashMap::new(), cutoff: None, matched_objects: HashSet::new() }
+    }
+
+    /// Adds a matching entry. `copies` matters only if the list is sorted by it.
+    pub(super) fn add(&mut self, entry: &EntrySummary<'_>, copies: u64) {
+        let usage @ FileUse { object, hits, used_at } = FileUse::from_entry(entry);
+        self.matched_objects.insert(object);
+        let ahead = if self.query.is_reversed { Ordering::Greater } else { Ordering::Less };
+        let value = || SortValue::new(self.query.order, entry.url, entry.size, copies, usage);
+        if self.cutoff.as_ref().is_some_and(|cutoff| value().cmp(cutoff) != ahead) && !self.files.contains_key(&object)
+        {
+            return;
+        }
+        let (url, bytes, keys) = (redact(entry.url).into_owned(), entry.size, vec![entry.key]);
+        insert_file(&mut self.files, MatchedFile { object, url, bytes, keys, copies, hits, used_at });
+        if self.files.len() > 2 * self.query.limit {
+            let leading = leading_files(std::mem::take(&mut self.files).into_values().collect(), &self.query);
+            self.cutoff = leading.last().map(|last| last.sort_value(self.query.order));
+            self.files = leading.into_iter().map(|file| (file.object, file)).collect();
+        }
+    }
+
+    /// Returns the leading files. `copies_of` estimates how many nodes have a key.
+    pub(super) fn finish(self, copies_of: impl Fn(&KeyHash) -> u64) -> NodeMatches {
+        let mut files = leading_files(self.files.into_values().collect(), &self.query);
+        files.iter_mut().for_each(|file| file.copies = file.keys.iter().map(&copies_of).max().unwrap_or(1));
+        NodeMatches { files, total: self.matched_objects.len() as u64 }
+    }
+}
+
+/// Returns the leading files of the site, the number of all matching files, and whether that number is exact.
+pub(super) fn merge_matches(nodes: Vec<NodeMatches>, query: &ListQuery) -> (Vec<MatchedFile>, u64, bool) {
+    let is_exact = nodes.iter().filter(|node| node.total > 0).count() <= 1
+        || nodes.iter().all(|node| node.total == node.files.len() as u64);
+    let most_on_one_node = nodes.iter().map(|node| node.total).max().unwrap_or(0);
+    let mut files = HashMap::new();
+    nodes.into_iter().flat_map(|node| node.files).for_each(|file| insert_file(&mut files, file));
+    let total = most_on_one_node.max(files.len() as u64);
+    (leading_files(files.into_values().collect(), query), total, is_exact)
+}
+
+/// Replaces the copies, hits and last use of each file with what the nodes report in `uses`. Unless `uses` covers
+/// `is_every_node`, the estimate of the copies from the inventories remains as a minimum.
+pub(super) fn with_site_use(
+    mut files: Vec<MatchedFile>,
+    uses: &[Vec<FileUse>],
+    is_every_node: bool,
+    query: &ListQuery,
+) -> Vec<CachedFile> {
+    let mut by_object: HashMap<ShortObjectId, (HashSet<usize>, u64, Timestamp)> = HashMap::new();
+    for (node, usage) in uses.iter().enumerate().flat_map(|(node, uses)| uses.iter().map(move |usage| (node, usage))) {
+        let (nodes, hits, used_at) = by_object.entry(usage.object).or_default();
+        nodes.insert(node);
+        (*hits, *used_at) = (hits.saturating_add(usage.hits), usage.used_at.max(*used_at));
+    }
+    files.retain_mut(|file| {
+        let Some((nodes, hits, used_at)) = by_object.get(&file.object) else { return !is_every_node };
+        file.copies = (nodes.len() as u64).max(if is_every_node { 0 } else { file.copies });
+        (file.hits, file.used_at) = (*hits, *used_at);
+        true
+    });
+    let listed = |MatchedFile { url, bytes, copies, hits, used_at, .. }| CachedFile {
+        name: display_name(&url),
+        url,
+        bytes,
+        copies,
+        hits,
+        last_used: used_at,
+    };
+    leading_files(files, query).into_iter().map(listed).collect()
+}
+
+fn insert_file(files: &mut HashMap<ShortObjectId, MatchedFile>, file: MatchedFile) {
+    match files.get_mut(&file.object) {
+        Some(known) => known.merge(file),
+        None => drop(files.insert(file.object, file)),
+    }
+}
+
+fn leading_files(mut files: Vec<MatchedFile>, query: &ListQuery) -> Vec<MatchedFile> {
+    files.sort_by_cached_key(|file| (file.sort_value(query.order), file.url.clone(), file.object));
+    if query.is_reversed {
+        files.reverse();
+    }
+    files.truncate(query.limit);
+    files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::family::Class;
+    use crate::store::ObjectId;
+
+    /// Calls `each` for the URL key and the digest key of file number `i`, which has `i` bytes.
+    fn for_each_key(i: u64, hits: u64, mut each: impl FnMut(&EntrySummary<'_>)) {
+        let mut object = [0; 32];
+        object[..8].copy_from_slice(&i.to_le_bytes());
+        let (url, object) = (format!("http://example.org/p{i:06}.deb"), ObjectId(object));
+        for (kind, hits) in [(0, hits), (1, 0)] {
+            let key = KeyHash((u128::from(i) * 2 + kind).to_le_bytes());
+            each(&EntrySummary { url: &url, key, class: Class::Package, object, size: i, hits, used_at: Timestamp(i) });
+        }
+    }
+
+    fn scan(query: &ListQuery, files: impl Iterator<Item = (u64, u64)>) -> NodeMatches {
+        let mut selection = Selection::new(query);
+        for (i, hits) in files {
+            for_each_key(i, hits, |entry| selection.add(entry, 1));
+            assert!(selection.files.len() <= 2 * query.limit);
+        }
+        selection.finish(|_| 1)
+    }
+
+    #[test]
+    fn scan_keeps_only_the_leading_files_and_counts_each_object_once() {
+        for (order, is_reversed, expected) in [
+            (ListOrder::Size, false, [10_006, 10_005]),
+            (ListOrder::LastUsed, true, [0, 1]),
+            (ListOrder::Name, false, [0, 1]),
+            (ListOrder::Name, true, [10_006, 10_005]),
+            (ListOrder::Hits, false, [0, 1]),
+        ] {
+            let query = ListQuery { order, is_reversed, limit: 2, ..ListQuery::default() };
+            let shuffled = (0..10_007).map(|i| (i * 7919 + 5) % 10_007);
+            let matches = scan(&query, shuffled.map(|i| (i, 20_000 - i)));
+            assert_eq!(matches.files.iter().map(|file| file.bytes).collect::<Vec<_>>(), expected, "{order:?}");
+            assert_eq!(matches.total, 10_007);
+        }
+    }
+
+    #[test]
+    fn hits_and_copies_include_nodes_on_which_the_file_is_not_leading() {
+        let query = ListQuery { order: ListOrder::Hits, limit: 1, ..ListQuery::default() };
+        let nodes = [[(1, 50), (2, 3)], [(1, 4), (2, 5)]];
+        let (files, total, is_exact) = merge_matches(nodes.map(|files| scan(&query, files.into_iter())).into(), &query);
+        assert_eq!((total, is_exact), (2, false));
+        let uses = nodes.map(|[(i, hits), _]| {
+            let mut uses = Vec::new();
+            for_each_key(i, hits, |entry| uses.push(FileUse::from_entry(entry)));
+            uses
+        });
+        let listed = with_site_use(files.clone(), &uses, true, &query);
+        assert_eq!((listed[0].name.as_str(), listed[0].copies, listed[0].hits), ("p000001.deb", 2, 54));
+        assert_eq!(with_site_use(files, &[], true, &query), [], "a file that was evicted meanwhile is dropped");
+    }
+}

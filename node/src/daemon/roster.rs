@@ -1,0 +1,276 @@
+//! The list of all nodes that belong to the site, whether or not they are running. Membership forgets a node as soon as
+//! it stops; the roster keeps it until it is uninstalled or removed on purpose.
+//!
+//! Nodes save their rosters and exchange them. Merging is independent of order, so all rosters converge. This module
+//! does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use imirror_protocol::NodeId;
+use serde::{Deserialize, Serialize};
+
+use crate::os::clock::Timestamp;
+use crate::telemetry::history::TrafficTotals;
+use crate::telemetry::status::{DownNode, DownState, MemberDetails, MissingNode};
+
+/// The maximum number of records. Those of the nodes that were seen longest ago are dropped first.
+const RECORDS_MAX: usize = 2048;
+
+/// How long a node that disappeared is also listed in the status field `gone`.
+const GONE_RETENTION: Duration = Duration::from_secs(24 * 3600);
+
+/// The last known state of one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct NodeRecord {
+    node: NodeId,
+    profile: NodeProfile,
+    last_seen: Timestamp,
+    has_stopped: bool,
+    /// Increases when the node is removed and again when it returns, so an odd value means removed. A counter decides
+    /// between the two events even if the clocks of the nodes disagree.
+    revision: u64,
+}
+
+/// How a node is shown while it is down.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct NodeProfile {
+    pub(super) name: String,
+    pub(super) address: String,
+    pub(super) version: Option<String>,
+    pub(super) zone: String,
+}
+
+/// The records that one node sends to another.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct RosterUpdate {
+    /// The sender's time, with which the receiver converts `last_seen` to its own clock.
+    sent_at: Timestamp,
+    records: Vec<NodeRecord>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Roster {
+    records: BTreeMap<NodeId, NodeRecord>,
+    /// The members at the last observation, and those of them that were connected.
+    members: BTreeSet<NodeId>,
+    connected: BTreeSet<NodeId>,
+    connected_since_start: BTreeSet<NodeId>,
+    has_unsaved_change: bool,
+}
+
+impl NodeRecord {
+    fn is_removed(&self) -> bool {
+        !self.revision.is_multiple_of(2)
+    }
+}
+
+impl Roster {
+    /// Restores the records that an earlier run saved.
+    pub(super) fn from_records(records: Vec<NodeRecord>) -> Self {
+        let records = records.into_iter().take(RECORDS_MAX).map(|record| (record.node, record)).collect();
+        Self { records, ..Self::default() }
+    }
+
+    /// Returns the records to save, or `None` if only times have changed and `include_times` is false.
+    pub(super) fn take_unsaved(&mut self, include_times: bool) -> Option<Vec<NodeRecord>> {
+        let is_due = std::mem::take(&mut self.has_unsaved_change) || include_times && self.records.len() > 1;
+        is_due.then(|| self.records.values().cloned().collect())
+    }
+
+    /// Records the current members, including this node. Only a connected member has a profile. `has_left` tells
+    /// whether a node announced its shutdown.
+    pub(super) fn observe_members(
+        &mut self,
+        members: Vec<(NodeId, Option<NodeProfile>)>,
+        has_left: impl Fn(NodeId) -> bool,
+        now: Timestamp,
+    ) {
+        self.members = members.iter().map(|(node, _)| *node).collect();
+        let connected_before = std::mem::take(&mut self.connected);
+        let mut machines = BTreeSet::new();
+        for (node, profile) in members {
+            let Some(profile) = profile else { continue };
+            let mut revision = self.records.get(&node).map_or(0, |known| known.revision);
+            // A node that is being uninstalled removes itself while it is still connected. That is not a return.
+            if !connected_before.contains(&node) {
+                revision = revision.saturating_add(revision % 2);
+            }
+            machines.insert((profile.name.clone(), profile.address.clone()));
+            self.put(NodeRecord { node, profile, last_seen: now, has_stopped: false, revision });
+            self.connected.insert(node);
+        }
+        self.connected_since_start.extend(&self.connected);
+        for record in self.records.values_mut().filter(|it| !self.members.contains(&it.node) && !it.is_removed()) {
+            let before = (record.has_stopped, record.revision);
+            record.has_stopped |= has_left(record.node);
+            // A reinstalled machine has a new identity, which replaces the former one.
+            let machine = (record.profile.name.clone(), record.profile.address.clone());
+            record.revision += u64::from(machines.contains(&machine));
+            self.has_unsaved_change |= before != (record.has_stopped, record.revision);
+        }
+        self.drop_oldest();
+    }
+
+    /// Returns the records that peers cannot observe for themselves.
+    pub(super) fn update_for_peers(&self, now: Timestamp) -> RosterUpdate {
+        let records = self.records.values().filter(|it| !self.members.contains(&it.node) || it.revision > 0);
+        RosterUpdate { sent_at: now, records: records.cloned().collect() }
+    }
+
+    pub(super) fn merge(&mut self, update: RosterUpdate, now: Timestamp) {
+        for mut record in update.records.into_iter().take(RECORDS_MAX) {
+            record.last_seen = now.earlier_by(update.sent_at.since(record.last_seen));
+            let Some(known) = self.records.get(&record.node) else {
+                self.put(record);
+                continue;
+            };
+            // Observations of one shutdown differ by a few seconds, and not every observer received the announcement.
+            let gap = record.last_seen.since(known.last_seen).max(known.last_seen.since(record.last_seen));
+            let is_same_event = record.revision == known.revision && gap < Duration::from_secs(10);
+            if is_same_event && record.has_stopped && !self.connected.contains(&record.node) {
+                self.put(NodeRecord { has_stopped: true, ..known.clone() });
+            } else if !is_same_event && (record.revision, record.last_seen) > (known.revision, known.last_seen) {
+                self.put(record);
+            }
+        }
+        self.drop_oldest();
+    }
+
+    /// Takes `node` off the list until it next connects.
+    pub(super) fn remove(&mut self, node: NodeId) {
+        if let Some(known) = self.records.get(&node) {
+            self.put(NodeRecord { revision: known.revision | 1, ..known.clone() });
+        }
+    }
+
+    /// Returns the nodes that are down, sorted by name. The caller fills in their traffic.
+    pub(super) fn down_nodes(&self, now: Timestamp) -> Vec<(NodeId, DownNode)> {
+        let describe = |record: &NodeRecord| {
+            let NodeProfile { name, address, version, zone } = record.profile.clone();
+            let down = DownNode {
+                name,
+                id: record.node.to_string(),
+                address,
+                state: if record.has_stopped { DownState::Stopped } else { DownState::Missing },
+                seconds: now.since(record.last_seen).as_secs(),
+                details: MemberDetails { version, zone, ..MemberDetails::default() },
+                today: TrafficTotals::default(),
+            };
+            (record.node, down)
+        };
+        let down = self.records.values().filter(|it| !self.members.contains(&it.node) && !it.is_removed());
+        let mut down: Vec<_> = down.map(describe).collect();
+        down.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+        down
+    }
+
+    /// Returns the nodes that this run has seen disappear within the last day, for the status field `gone`.
+    pub(super) fn recently_missing(&self, now: Timestamp) -> Vec<MissingNode> {
+        let is_recent = |(node, down): &(NodeId, DownNode)| {
+            down.state == DownState::Missing
+                && down.seconds < GONE_RETENTION.as_secs()
+                && self.connected_since_start.contains(node)
+        };
+        let missing = self.down_nodes(now).into_iter().filter(is_recent);
+        missing
+            .map(|(_, DownNode { name, id, address, seconds, .. })| MissingNode { name, id, address, seconds })
+            .collect()
+    }
+
+    /// Returns the last known name of a node, even if it has been removed.
+    pub(super) fn name_of(&self, node: NodeId) -> String {
+        self.records.get(&node).map_or_else(|| node.to_string(), |record| record.profile.name.clone())
+    }
+
+    fn put(&mut self, record: NodeRecord) {
+        let is_same = |known: &NodeRecord| {
+            (&known.profile, known.has_stopped, known.revision)
+                == (&record.profile, record.has_stopped, record.revision)
+        };
+        self.has_unsaved_change |= !self.records.get(&record.node).is_some_and(is_same);
+        self.records.insert(record.node, record);
+    }
+
+    fn drop_oldest(&mut self) {
+        if self.records.len() > RECORDS_MAX {
+            let mut by_age: Vec<_> = self.records.values().map(|record| (record.last_seen, record.node)).collect();
+            by_age.sort_unstable();
+            for (_, node) in &by_age[..by_age.len() - RECORDS_MAX] {
+                self.records.remove(node);
+                self.connected_since_start.remove(node);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STOPS_CLEANLY: u8 = 9;
+
+    fn at_minute(minute: u64) -> Timestamp {
+        Timestamp(minute * 60_000)
+    }
+
+    /// Observes the connected nodes, each given as its ID and the number of its machine.
+    fn observe(roster: &mut Roster, nodes: &[(u8, u8)], minute: u64) {
+        let member = |(id, machine): &(u8, u8)| {
+            let (name, address) = (format!("lab{machine}"), format!("192.0.2.{machine}:3142"));
+            (NodeId([*id; 16]), Some(NodeProfile { name, address, ..NodeProfile::default() }))
+        };
+        let has_left = |node| node == NodeId([STOPS_CLEANLY; 16]);
+        roster.observe_members(nodes.iter().map(member).collect(), has_left, at_minute(minute));
+    }
+
+    fn down(roster: &Roster, minute: u64) -> Vec<String> {
+        let nodes = roster.down_nodes(at_minute(minute));
+        nodes.iter().map(|(_, node)| format!("{} {}", node.name, node.describe_state())).collect()
+    }
+
+    #[test]
+    fn down_nodes_stay_listed_across_a_restart_until_they_return_or_are_reinstalled() {
+        let mut roster = Roster::default();
+        observe(&mut roster, &[(1, 1), (2, 2), (STOPS_CLEANLY, 3)], 100);
+        observe(&mut roster, &[(1, 1)], 104);
+        assert_eq!(down(&roster, 104), ["lab2 missing for 4 min", "lab3 stopped 4 min ago"]);
+        assert_eq!([104, 2000].map(|minute| roster.recently_missing(at_minute(minute)).len()), [1, 0]);
+        let mut roster = Roster::from_records(roster.take_unsaved(false).unwrap());
+        observe(&mut roster, &[(1, 1)], 144_100);
+        assert_eq!(down(&roster, 144_100), ["lab2 missing for 100 d", "lab3 stopped 100 d ago"]);
+        assert!(roster.take_unsaved(false).is_none());
+        observe(&mut roster, &[(1, 1), (2, 2), (4, 3)], 144_101);
+        assert!(down(&roster, 144_101).is_empty());
+    }
+
+    #[test]
+    fn removal_spreads_despite_wrong_clocks_and_ends_when_the_node_returns() {
+        let (mut first, mut ahead) = (Roster::default(), Roster::default());
+        observe(&mut ahead, &[(2, 2), (STOPS_CLEANLY, 3)], 9000);
+        observe(&mut ahead, &[(2, 2)], 9005);
+        observe(&mut first, &[(1, 1)], 105);
+        first.merge(ahead.update_for_peers(at_minute(9005)), at_minute(105));
+        assert_eq!(down(&first, 105), ["lab3 stopped 5 min ago"]);
+        first.remove(NodeId([STOPS_CLEANLY; 16]));
+        first.merge(ahead.update_for_peers(at_minute(9006)), at_minute(106));
+        ahead.merge(first.update_for_peers(at_minute(106)), at_minute(9006));
+        assert!(down(&first, 106).is_empty() && down(&ahead, 9006).is_empty());
+        observe(&mut first, &[(1, 1), (STOPS_CLEANLY, 3)], 110);
+        observe(&mut first, &[(1, 1)], 111);
+        ahead.merge(first.update_for_peers(at_minute(111)), at_minute(9011));
+        assert_eq!(down(&ahead, 9011), ["lab3 stopped 1 min ago"]);
+    }
+
+    #[test]
+    fn node_that_removes_itself_while_connected_is_not_listed_after_it_stops() {
+        let (mut staying, mut leaving) = (Roster::default(), Roster::default());
+        [&mut staying, &mut leaving].into_iter().for_each(|roster| observe(roster, &[(1, 1), (2, 2)], 1));
+        leaving.remove(NodeId([2; 16]));
+        staying.merge(leaving.update_for_peers(at_minute(1)), at_minute(1));
+        observe(&mut staying, &[(1, 1), (2, 2)], 2);
+        observe(&mut staying, &[(1, 1)], 3);
+        assert!(down(&staying, 3).is_empty());
+    }
+}

@@ -1,0 +1,89 @@
+//! What the site is doing now: recent requests, downloads in progress and recent errors. No table names a client.
+
+use super::markup::{HtmlEscaped, Markup, format_bytes, note};
+use super::table::Column::{Minor, Number, Prose, Text};
+use super::table::{Cell, Table};
+use super::{PREVIEW_ROWS, View};
+use crate::family::display_name;
+use crate::telemetry::Outcome;
+use crate::telemetry::status::{Download, Failure, RecentRequest};
+
+/// Maximum number of recent requests on the activity page.
+const REQUESTS_SHOWN: usize = 50;
+
+pub(super) fn request_preview(view: &View<'_>) -> Markup {
+    let row =
+        |(_, request): &(&str, &RecentRequest)| request_row(view, request, Cell::text(&display_name(&request.url)));
+    let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Minor("Size"), Minor("When")]);
+    table.with_rows(PREVIEW_ROWS, view.status.site_requests().iter().take(PREVIEW_ROWS).map(row)).render()
+}
+
+pub(super) fn requests(view: &View<'_>) -> Markup {
+    let row = |(node, request): &(&str, &RecentRequest)| {
+        let mut row = request_row(view, request, Cell::file(&request.url));
+        row.push(Cell::text(node));
+        row
+    };
+    let table = Table::new("Recent requests", &[Text("File"), Text("Source"), Number("Size"), Number("When")])
+        .with_column_if(view.status.has_peers(), Text("Node"))
+        .with_rows(REQUESTS_SHOWN, view.status.site_requests().iter().take(REQUESTS_SHOWN).map(row));
+    table.render()
+        + &note(
+            "Requests for packages, images and metadata appear here as they finish. For privacy, the list omits who \
+             made them, and everything that bypassed the cache.",
+        )
+}
+
+fn request_row(view: &View<'_>, request: &RecentRequest, file: Cell) -> Vec<Cell> {
+    let source = match request.outcome {
+        Outcome::PeerHit => Cell::tag("other node", "good"),
+        Outcome::Collapsed => Cell::tag("shared download", "good"),
+        Outcome::Stale => Cell::tag("cache, stale", "warn"),
+        outcome if outcome.is_hit() => Cell::tag("cache", "good"),
+        _ => Cell::tag("upstream", "warn"),
+    };
+    vec![file, source, Cell::bytes(request.bytes), Cell::age(view.now.since(request.at))]
+}
+
+pub(super) fn downloads(view: &View<'_>, limit: usize) -> Markup {
+    let row = |(node, download): &(&str, &Download)| {
+        let progress = match download.total.filter(|total| *total > 0) {
+            Some(total) => format!(
+                "<progress max={total} value={} aria-label=Progress></progress>{} of {}",
+                download.bytes,
+                format_bytes(download.bytes),
+                format_bytes(total)
+            ),
+            None => format_bytes(download.bytes),
+        };
+        let source = match download.origin() {
+            (host, "upstream") => Cell::text(host),
+            (host, role) => Cell::markup(format!("{}<small>{role}</small>", HtmlEscaped(host))),
+        };
+        vec![
+            Cell::file(&download.url),
+            Cell::markup(progress).with_value(download.bytes),
+            Cell::markup(format!("{}/s", format_bytes(download.rate))).with_value(download.rate),
+            Cell::count(download.readers),
+            source,
+            Cell::text(node),
+        ]
+    };
+    Table::new(
+        "Downloads in progress",
+        &[Text("File"), Text("Progress"), Minor("Rate"), Minor("Readers"), Text("From")],
+    )
+    .with_column_if(view.status.has_peers(), Text("To"))
+    .with_rows(limit, view.status.site_downloads().iter().map(row))
+    .render()
+}
+
+pub(super) fn errors(view: &View<'_>, limit: usize) -> Markup {
+    let row = |(node, failure): &(&str, &Failure)| {
+        let node = view.status.has_peers().then(|| format!("<small>at {}</small>", HtmlEscaped(node)));
+        let reason = Cell::markup(format!("{}{}", HtmlEscaped(&failure.why), node.unwrap_or_default()));
+        vec![Cell::file(&failure.what), reason, Cell::count(failure.times), Cell::age(view.now.since(failure.at))]
+    };
+    let table = Table::new("Recent errors", &[Text("Request"), Prose("Error"), Minor("Times"), Minor("Last")]);
+    table.with_rows(limit, view.status.site_errors().iter().map(row)).render()
+}

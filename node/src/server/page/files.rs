@@ -1,0 +1,135 @@
+//! The searchable list of cached files, and the page that explains how one file was served.
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::markup::{HtmlEscaped, Markup, escape, format_bytes, note, pluralise, sentence};
+use super::render_page;
+use super::table::Column::{Number, Text};
+use super::table::{Cell, Table, directory_of};
+use crate::family::display_name;
+use crate::fault::Fault;
+use crate::os::clock::Timestamp;
+use crate::server::queries::list_query_string;
+use crate::telemetry::status::{CachedFile, ExplainedFile, Explanation, FileListing, ListOrder, ListQuery, Status};
+use crate::telemetry::text::format_rough_duration;
+
+const FILES_PATH: &str = "/-/files";
+
+/// The order and the heading of each column in the list.
+const LIST_COLUMNS: [(ListOrder, &str); 5] = [
+    (ListOrder::Name, "File"),
+    (ListOrder::Size, "Size"),
+    (ListOrder::Copies, "Copies"),
+    (ListOrder::Hits, "Hits"),
+    (ListOrder::LastUsed, "Last used"),
+];
+
+/// Renders `/-/files`. The node sorts the list, because the page shows only its beginning.
+pub(in crate::server) fn files_page(
+    status: &Status,
+    query: &ListQuery,
+    listing: &Result<FileListing, Fault>,
+    now: Timestamp,
+) -> Markup {
+    let body = match listing {
+        Err(fault) => format!("<p class=bad>{}</p>", sentence(&fault.to_string())),
+        Ok(listing) => file_table(query, listing, now) + &listing_summary(query, listing),
+    };
+    let content = format!(
+        "{}<section id=files aria-labelledby=files-heading><h2 id=files-heading class=unseen>Results</h2>{body}</section>",
+        search_form(FILES_PATH, "pattern", &query.pattern)
+    );
+    render_page(status, now, FILES_PATH, "Cached files", &content)
+}
+
+fn file_table(query: &ListQuery, listing: &FileListing, now: Timestamp) -> Markup {
+    let headings = LIST_COLUMNS.map(|(order, heading)| {
+        list_link(
+            &ListQuery { order, is_reversed: order == query.order && !query.is_reversed, ..query.clone() },
+            heading,
+        )
+    });
+    let [name, size, copies, hits, last_used] = &headings;
+    let row = |file: &CachedFile| {
+        // A redacted URL cannot be looked up, but the name of its file can.
+        let target = if file.url.contains("***") { &file.name } else { &file.url };
+        let name = Cell::markup(explanation_link(target, &file.name) + &directory_of(&file.url));
+        let last_used = Cell::age(now.since(file.last_used));
+        vec![name, Cell::bytes(file.bytes), Cell::count(file.copies), Cell::count(file.hits), last_used]
+    };
+    let sorted_column = LIST_COLUMNS.iter().position(|(order, _)| *order == query.order).unwrap_or(0);
+    Table::new("Cached files", &[Text(name), Number(size), Number(copies), Number(hits), Number(last_used)])
+        .sorted_by(sorted_column, (query.order == ListOrder::Name) != query.is_reversed)
+        .with_rows(ListQuery::LIMIT_MAX, listing.files.iter().map(row))
+        .render()
+}
+
+fn listing_summary(query: &ListQuery, listing: &FileListing) -> Markup {
+    let mut sentences: Vec<Markup> = listing.omissions().iter().map(|sentence| escape(sentence)).collect();
+    match (listing.files.len(), query.pattern.as_str()) {
+        (0, "") => sentences.push("Nothing has been cached yet.".into()),
+        (0, pattern) => sentences.push(format!(
+            "No cached file matches <strong>{}</strong>. {}.",
+            HtmlEscaped(pattern),
+            explanation_link(pattern, "Find out why")
+        )),
+        (shown, _) if shown >= query.limit && shown < ListQuery::LIMIT_MAX && !sentences.is_empty() => {
+            sentences.push(list_link(&ListQuery { limit: ListQuery::LIMIT_MAX, ..query.clone() }, "Show more"));
+        }
+        (shown, _) if sentences.is_empty() => sentences.push(format!("{}.", pluralise(shown as u64, "file"))),
+        _ => {}
+    }
+    note(&sentences.join(" "))
+}
+
+/// The query string is percent-encoded, so `&` is the only character in it that needs escaping.
+fn list_link(query: &ListQuery, text: &str) -> Markup {
+    format!("<a href=\"{FILES_PATH}?{}\">{text}</a>", list_query_string(query).replace('&', "&amp;"))
+}
+
+/// Renders `text` as a link to the explanation of the package, file or URL `name`.
+pub(super) fn explanation_link(name: &str, text: &str) -> Markup {
+    format!("<a href=\"/-/why?name={}\">{}</a>", utf8_percent_encode(name, NON_ALPHANUMERIC), HtmlEscaped(text))
+}
+
+/// Renders `/-/why`, which explains how the files that match `name` were served.
+pub(in crate::server) fn explanation_page(
+    status: &Status,
+    name: &str,
+    explanation: &Result<Explanation, Fault>,
+    now: Timestamp,
+) -> Markup {
+    let ago = |at: Timestamp| format!("{} ago", format_rough_duration(now.since(at)));
+    let describe = |(i, file): (usize, &ExplainedFile)| {
+        let lines = std::iter::once(("URL", file.now.url.clone())).chain(file.lines(ago, format_bytes));
+        format!(
+            "<section aria-labelledby=found{i}><div class=head><h2 id=found{i}>{}</h2></div>\
+             <dl class=facts>{}</dl></section>\n",
+            HtmlEscaped(&display_name(&file.now.url)),
+            lines.map(|(label, line)| format!("<dt>{label}</dt><dd>{}</dd>", HtmlEscaped(&line))).collect::<Markup>()
+        )
+    };
+    let result = match explanation {
+        Err(fault) => format!("<p class=bad>{}</p>", sentence(&fault.to_string())),
+        Ok(_) if name.is_empty() => Markup::new(),
+        Ok(Explanation { found, .. }) if found.is_empty() => format!(
+            "<p>No client has requested <strong>{}</strong>, and no known repository lists it. Check the spelling.</p>",
+            HtmlEscaped(name)
+        ),
+        Ok(Explanation { found, more, .. }) => {
+            let link = list_link(&ListQuery { pattern: name.into(), ..ListQuery::default() }, "List the cached files");
+            let more = (*more > 0).then(|| note(&format!("{more} more files match. {link}")));
+            found.iter().enumerate().map(describe).chain(more).collect()
+        }
+    };
+    render_page(status, now, FILES_PATH, "How a file was served", &(search_form("/-/why", "name", name) + &result))
+}
+
+fn search_form(action: &str, parameter: &str, value: &str) -> Markup {
+    format!(
+        "<form action={action} role=search><label for={parameter} class=unseen>Search for</label>\
+         <input id={parameter} name={parameter} type=search value=\"{}\" \
+         placeholder=\"Package, image, file or URL\" maxlength=1000><button>Search</button></form>\n",
+        HtmlEscaped(value)
+    )
+}

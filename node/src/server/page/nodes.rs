@@ -1,0 +1,200 @@
+//! The nodes of the site, as tables and as a drawing by zone.
+
+use std::collections::BTreeMap;
+
+use super::View;
+use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, note};
+use super::table::Column::{Number, Prose, Text};
+use super::table::{Cell, ROWS_MAX, Table};
+use crate::telemetry::history::TrafficTotals;
+use crate::telemetry::status::{Cache, DownNode, DownState, Download, Member, MemberDetails};
+use crate::telemetry::text::format_link_speed;
+
+/// Maximum number of nodes in the drawing on the overview, and on the page of the nodes.
+const PREVIEW_NODES_MAX: usize = 6;
+const DRAWN_NODES_MAX: usize = 100;
+
+/// A running or down node, with what the reporting node knows about it.
+struct ShownNode<'a> {
+    name: &'a str,
+    address: &'a str,
+    /// The CSS class of the state, and its description.
+    state: (&'a str, String),
+    details: &'a MemberDetails,
+    /// It is `None` if the node is down.
+    member: Option<&'a Member>,
+    cache: Option<&'a Cache>,
+    today: TrafficTotals,
+    downloads: &'a [Download],
+}
+
+impl<'a> ShownNode<'a> {
+    /// Returns all nodes, sorted by zone and name.
+    fn all(view: &View<'a>) -> Vec<Self> {
+        let status = view.status;
+        let running = status.site.nodes.iter().map(|member| {
+            let (cache, today, downloads) = match &member.report {
+                _ if member.id == status.node.id => (Some(&status.cache), status.history.today, &status.downloads[..]),
+                Some(report) => (report.cache.as_ref(), report.history.today, &report.downloads[..]),
+                None => (None, TrafficTotals::default(), &[][..]),
+            };
+            let description = match member.state.as_str() {
+                "alive" => "running",
+                "suspect" => "not responding",
+                state => state,
+            };
+            let Member { name, address, details, .. } = member;
+            let state = (member.state.as_str(), description.to_owned());
+            Self { name, address, state, details, member: Some(member), cache, today, downloads }
+        });
+        let down = status.site.down.iter().map(|node| {
+            let DownNode { name, address, details, today, .. } = node;
+            let state = (if node.state == DownState::Stopped { "stopped" } else { "missing" }, node.describe_state());
+            Self { name, address, state, details, member: None, cache: None, today: *today, downloads: &[] }
+        });
+        let mut all: Vec<Self> = running.chain(down).collect();
+        all.sort_by_key(|node| (node.details.zone.as_str(), node.name));
+        all
+    }
+
+    /// Renders the name, with a link to the web UI of a running peer.
+    fn linked_name(&self, view: &View<'_>) -> Markup {
+        match self.member.is_some_and(|member| member.id != view.status.node.id) && !self.address.is_empty() {
+            true => format!("<a href=\"http://{}/-/\">{}</a>", HtmlEscaped(self.address), HtmlEscaped(self.name)),
+            false => escape(self.name),
+        }
+    }
+
+    fn with_state_dot(&self, markup: &str) -> Markup {
+        format!("<span class=\"state {}\">{markup}</span>", HtmlEscaped(self.state.0))
+    }
+}
+
+pub(super) fn node_table(view: &View<'_>) -> Markup {
+    let row = |node: &ShownNode<'_>| {
+        let this = if node.member.is_some_and(|member| member.id == view.status.node.id) { ", this node" } else { "" };
+        let measured =
+            |cell: &dyn Fn(&Member) -> Option<Cell>| node.member.and_then(cell).unwrap_or_else(Cell::unknown);
+        let round_trip = |ms: f64| Cell::text(&format!("{ms:.1} ms")).with_value((ms * 1e3) as u64);
+        vec![
+            Cell::markup(format!("{}<small>{}{this}</small>", node.linked_name(view), HtmlEscaped(node.address))),
+            Cell::markup(node.with_state_dot(&escape(&node.state.1))),
+            Cell::text(node.details.version_or_older()),
+            Cell::text(&node.details.zone),
+            measured(&|member| member.details.weight.map(|weight| Cell::count(weight.into()))),
+            measured(&|member| member.details.interface_rate.map(speed_cell)),
+            measured(&|member| Some(cache_cell(member.bytes, node.cache))),
+            measured(&|member| Some(Cell::count(member.objects))),
+            measured(&|member| Some(Cell::percent(Some(member.load)))),
+            measured(&|member| member.round_trip_ms.map(round_trip)),
+        ]
+    };
+    let columns = [
+        Text("Node"),
+        Text("State"),
+        Text("Version"),
+        Text("Zone"),
+        Number("Weight"),
+        Number("Interface"),
+        Number("Cached"),
+        Number("Objects"),
+        Number("Load"),
+        Number("Round trip"),
+    ];
+    let shares = view.status.cache.shares(format_bytes).map(|shares| format!(" It has cached: {}.", escape(&shares)));
+    Table::new("Nodes of the site", &columns).with_rows(ROWS_MAX, ShownNode::all(view).iter().map(row)).render()
+        + &note(&format!(
+            "Clients choose among the nodes of their zone in proportion to the weights. Round trips are measured from \
+             this node.{}",
+            shares.unwrap_or_default()
+        ))
+}
+
+fn speed_cell(bytes_per_second: u64) -> Cell {
+    Cell::text(&format_link_speed(bytes_per_second)).with_value(bytes_per_second)
+}
+
+fn cache_cell(bytes: u64, cache: Option<&Cache>) -> Cell {
+    let Some(limit) = cache.map(|cache| cache.limit_bytes.max(1)) else { return Cell::bytes(bytes) };
+    let meter = format!("<meter max={limit} value={bytes} aria-label=\"Cache usage\"></meter>");
+    Cell::markup(format!("{meter}{}<small>of {}</small>", format_bytes(bytes), format_bytes(limit))).with_value(bytes)
+}
+
+fn by_zone<'a, 'n>(nodes: &'a [ShownNode<'n>]) -> BTreeMap<&'n str, Vec<&'a ShownNode<'n>>> {
+    let mut zones: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    nodes.iter().for_each(|node| zones.entry(node.details.zone.as_str()).or_default().push(node));
+    zones
+}
+
+pub(super) fn zone_table(view: &View<'_>) -> Markup {
+    let row = |(zone, nodes): (&str, Vec<&ShownNode<'_>>)| {
+        let best = |rate: fn(&MemberDetails) -> Option<u64>| {
+            nodes.iter().filter_map(|node| rate(node.details)).max().map_or_else(Cell::unknown, speed_cell)
+        };
+        let role = match nodes.iter().any(|node| node.details.is_parent) {
+            _ if zone == view.status.site.own_zone() => "This node's zone",
+            true => "Downloads for this node's zone",
+            false => "",
+        };
+        let count = Cell::count(nodes.len() as u64);
+        vec![Cell::text(zone), count, best(|it| it.upstream_rate), best(|it| it.link_rate), Cell::text(role)]
+    };
+    let columns =
+        [Text("Zone"), Number("Nodes"), Number("From upstream"), Number("To this node's zone"), Prose("Role")];
+    let nodes = ShownNode::all(view);
+    Table::new("Zones", &columns).with_rows(ROWS_MAX, by_zone(&nodes).into_iter().map(row)).render()
+        + &note("A zone is a group of nodes that are near each other. The speeds are the best of recent downloads.")
+}
+
+pub(super) fn site_map(view: &View<'_>) -> Markup {
+    draw_site(view, PREVIEW_NODES_MAX)
+}
+
+pub(super) fn complete_site_map(view: &View<'_>) -> Markup {
+    draw_site(view, DRAWN_NODES_MAX)
+}
+
+/// Draws each node between a bar for upstream and a bar for the other nodes. Each link shows today's bytes, and is
+/// animated while the node is downloading over it.
+fn draw_site(view: &View<'_>, nodes_max: usize) -> Markup {
+    let mut nodes = ShownNode::all(view);
+    let omitted = nodes.drain(nodes_max.min(nodes.len())..).count();
+    let (today, has_peers) = (&view.status.site.history.today, view.status.has_peers());
+    let peer_bytes = |today: &TrafficTotals| today.bytes_from_peers.saturating_add(today.bytes_to_peers);
+    let busiest = nodes.iter().map(|node| node.today.bytes_from_upstream.max(peer_bytes(&node.today))).max();
+    let link = |kind: &str, bytes: u64, is_active: bool, labels: Markup| {
+        let width = (bytes as f64 / busiest.unwrap_or(0).max(1) as f64 * 4.0).ceil();
+        format!("<div class=\"link {kind} w{width}{}\">{labels}</div>", if is_active { " active" } else { "" })
+    };
+    let label = |meaning: &str, text: String| format!("<span><span class=unseen>{meaning} </span>{text}</span>");
+    let draw_node = |node: &&ShownNode<'_>| {
+        let TrafficTotals { bytes_from_upstream, bytes_from_peers, bytes_to_peers, bytes_to_clients, .. } = node.today;
+        let is_downloading = |from_peer: bool| node.downloads.iter().any(|it| it.is_from_peer() == from_peer);
+        let upstream = label("From upstream:", format!("{} →", format_bytes(bytes_from_upstream)));
+        let upstream = link("upstream", bytes_from_upstream, is_downloading(false), upstream);
+        let peers = label("From other nodes:", format!("← {}", format_bytes(bytes_from_peers)))
+            + &label("To other nodes:", format!("{} →", format_bytes(bytes_to_peers)));
+        let peers = has_peers.then(|| link("peers", peer_bytes(&node.today), is_downloading(true), peers));
+        let state = (node.state.0 != "alive").then(|| format!("<small>{}</small>", escape(&node.state.1)));
+        format!(
+            "<li>{upstream}<div class=node>{}{}<small>{} to clients</small></div>{}</li>",
+            node.with_state_dot(&node.linked_name(view)),
+            state.unwrap_or_default(),
+            format_bytes(bytes_to_clients),
+            peers.unwrap_or_default(),
+        )
+    };
+    let draw_zone = |(zone, nodes): (&str, Vec<&ShownNode<'_>>)| {
+        let link_rate = nodes.iter().filter_map(|node| node.details.link_rate).max();
+        let link_rate = link_rate.map(|rate| format!(", link {}", format_link_speed(rate))).unwrap_or_default();
+        let heading = if has_peers { format!("<h3>Zone {}{link_rate}</h3>", HtmlEscaped(zone)) } else { Markup::new() };
+        format!("<div class=zone>{heading}<ul>{}</ul></div>", nodes.iter().map(draw_node).collect::<Markup>())
+    };
+    let zones: Markup = by_zone(&nodes).into_iter().map(draw_zone).collect();
+    let upstream =
+        format!("<p class=\"rail upstream\">Upstream <b>{}</b></p>", format_bytes(today.bytes_from_upstream));
+    let peers = format!("<p class=\"rail peers\">Between nodes <b>{}</b></p>", format_bytes(today.bytes_from_peers));
+    let (class, peers) = if has_peers { ("map", peers.as_str()) } else { ("map alone", "") };
+    let more = (omitted > 0).then(|| format!("<p class=more>and {} more</p>", format_number(omitted as u64)));
+    format!("<div class=\"{class}\">{upstream}<div class=zones>{zones}</div>{peers}</div>{}", more.unwrap_or_default())
+}

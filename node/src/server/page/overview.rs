@@ -1,0 +1,133 @@
+//! The sections that only the overview has: the state of the site, the first steps, and the key figures.
+
+use super::View;
+use super::markup::{
+    HtmlEscaped, Markup, command_block, format_bytes, format_number, format_percent, note, pluralise, sentence,
+};
+use super::setup::loopback_note;
+use crate::server::setup;
+use crate::telemetry::status::DownState;
+
+/// Maximum number of problems that are listed. Further problems are only counted.
+const PROBLEMS_MAX: usize = 6;
+
+const CHECK_ICON: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true><circle cx=12 cy=12 r=10></circle>\
+    <path d=\"M7.5 12.5l3 3 6-7\"></path></svg>";
+const WARNING_ICON: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true>\
+    <path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path></svg>";
+
+/// Renders one verdict for the whole site, with the problems that cause it.
+pub(super) fn state(view: &View<'_>) -> Markup {
+    let site = &view.status.site;
+    let summary = match (site.running_nodes(), site.nodes.len() + site.down.len()) {
+        (1, 1) => format!("{} is running.", HtmlEscaped(&view.status.node.name)),
+        (running, all) if running == all => format!("All {all} nodes are running."),
+        (1, all) => format!("1 of {all} nodes is running."),
+        (running, all) => format!("{running} of {all} nodes are running."),
+    };
+    let mut items = problems(view);
+    let (class, icon, verdict) = match items.is_empty() {
+        true => ("healthy", CHECK_ICON, "Healthy"),
+        false => ("attention", WARNING_ICON, "Needs attention"),
+    };
+    items.extend(notices(view));
+    if items.len() > PROBLEMS_MAX {
+        let more = items.drain(PROBLEMS_MAX..).count();
+        items.push(format!("And {more} more. Run <code>imirror doctor</code> on a node to see them."));
+    }
+    let items: Markup = items.iter().map(|item| format!("<li>{item}</li>")).collect();
+    let list = if items.is_empty() { items } else { format!("<ul>{items}</ul>") };
+    format!("<div class=\"verdict {class}\"><p><strong>{icon}{verdict}</strong><span>{summary}</span></p>{list}</div>")
+}
+
+/// Returns the conditions that need an administrator, each with its remedy.
+fn problems(view: &View<'_>) -> Vec<Markup> {
+    let site = &view.status.site;
+    let down = site.down.iter().map(|node| {
+        let (name, state) = (HtmlEscaped(&node.name), node.describe_state());
+        let (verb, advice) = match node.state {
+            DownState::Stopped => ("", "Start it again"),
+            DownState::Missing => ("has been ", "Check that machine"),
+        };
+        format!("<strong>{name} {verb}{state}.</strong> {advice}, or run <code>imirror nodes remove {name}</code>.")
+    });
+    let unconnected = site.nodes.iter().filter(|node| node.state == "suspect").map(|node| {
+        let name = HtmlEscaped(&node.name);
+        format!("<strong>{name} does not respond.</strong> If it is running, allow UDP on its port in both directions.")
+    });
+    let degraded = view.status.site_health(view.health, |health| &health.degraded).into_iter().map(|(node, reason)| {
+        let (node, reason) = (HtmlEscaped(node), sentence(reason));
+        format!("<strong>{node} is degraded.</strong> {reason} Run <code>imirror doctor</code> on that machine.")
+    });
+    let unreachable =
+        view.status.site_health(view.health, |health| &health.unreachable).into_iter().map(|(node, entry)| {
+            let (server, reason) = entry.split_once(": ").unwrap_or((entry, "no reason is known"));
+            format!(
+                "<strong>{} cannot reach {}.</strong> {}.",
+                HtmlEscaped(node),
+                HtmlEscaped(server),
+                HtmlEscaped(reason)
+            )
+        });
+    down.chain(unconnected).chain(degraded).chain(unreachable).collect()
+}
+
+/// Returns the conditions that are worth knowing but do not affect the health of the site.
+fn notices(view: &View<'_>) -> Vec<Markup> {
+    let mismatches = view.status.site_health(view.health, |health| &health.checksum_mismatches);
+    let mismatches = mismatches.into_iter().map(|(node, entry)| {
+        let (server, node) = (HtmlEscaped(entry.split(": ").next().unwrap_or(entry)), HtmlEscaped(node));
+        format!("<strong>Checksum mismatch at {server}.</strong> {node} rejected a file and tries other mirrors first.")
+    });
+    let mut notices: Vec<Markup> = mismatches.collect();
+    if !view.status.site_refused().is_empty() {
+        notices.push("<a href=/-/machines>Some clients were refused</a>, because their network is not allowed.".into());
+    }
+    // Sites can share a network, so mention other sites only to a lone node.
+    if !view.status.has_peers() {
+        notices.extend(view.status.site.other_sites().iter().map(|site| sentence(site)));
+    }
+    notices
+}
+
+/// Renders setup instructions for a new site. They disappear after the first client request.
+pub(super) fn getting_started(view: &View<'_>) -> Markup {
+    if view.status.site.history.total.requests > 0 {
+        return Markup::new();
+    }
+    let address = &view.status.node.address;
+    format!(
+        "<p>No clients have used this site yet. Run this command on each client:</p>{}{}{}",
+        command_block(&setup::command(address)),
+        loopback_note(address),
+        note("To add another node, run <code>imirror site show</code> on this machine and follow the instructions."),
+    )
+}
+
+pub(super) fn key_figures(view: &View<'_>) -> Markup {
+    let (site, today) = (&view.status.site, &view.status.site.history.today);
+    let tile = |name: &str, value: String, note: String| {
+        format!("<div><dt>{name}</dt><dd>{value}</dd><dd class=note>{note}</dd></div>")
+    };
+    let clients = view.status.site_clients();
+    let clients_today = clients.iter().filter(|(_, client)| client.last_seen >= site.history.midnight).count();
+    let (objects, bytes) = site.nodes.iter().fold((0u64, 0u64), |(objects, bytes), node| {
+        (objects.saturating_add(node.objects), bytes.saturating_add(node.bytes))
+    });
+    let hit_ratio = match today.hit_ratio() {
+        None => "none for cacheable content".into(),
+        ratio => format!("{} of cacheable ones were hits", format_percent(ratio)),
+    };
+    let cached_files = match view.status.has_peers() {
+        true => format!("{} on running nodes", pluralise(objects, "object")),
+        false => format!("{}, limit {}", pluralise(objects, "object"), format_bytes(view.status.cache.limit_bytes)),
+    };
+    let sent = format!("of {} sent to clients", format_bytes(today.bytes_to_clients));
+    let tiles = [
+        tile("Saved today", format_bytes(today.bytes_saved), sent),
+        tile("Requests today", format_number(today.requests), hit_ratio),
+        tile("Clients today", format_number(clients_today as u64), format!("of {} known", clients.len())),
+        tile("Cached", format_bytes(bytes), cached_files),
+    ];
+    format!("<dl class=tiles>{}</dl>", tiles.concat())
+}

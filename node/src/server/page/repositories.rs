@@ -1,0 +1,86 @@
+//! The repositories that the site knows, its prefetchers, and its most requested packages.
+
+use std::time::Duration;
+
+use super::View;
+use super::files::explanation_link;
+use super::markup::{HtmlEscaped, Markup, escape, format_bytes, format_number, note, pluralise};
+use super::table::Column::{Number, Prose, Text};
+use super::table::{Cell, ROWS_MAX, Table};
+use crate::family::display_name;
+use crate::telemetry::status::{PopularPackage, Prefetcher, Repo};
+use crate::telemetry::text::format_rough_duration;
+
+/// Maximum number of packages that are named as missing for each prefetcher.
+const MISSING_SHOWN: usize = 10;
+
+pub(super) fn repository_table(view: &View<'_>) -> Markup {
+    let row = |repo: &&Repo| {
+        // A repository that is not configured is named by its URL, and has no short path on the node.
+        let name = match repo.name.contains('/') {
+            true => escape(&repo.name),
+            false => {
+                format!("{0}<small>http://{1}/{0}/</small>", escape(&repo.name), escape(&view.status.node.address))
+            }
+        };
+        let upstream = match (&repo.metalink, repo.upstreams.as_slice()) {
+            (Some(metalink), all) => format!("{} listed by {metalink}", pluralise(all.len() as u64, "mirror")),
+            (None, [first]) => first.clone(),
+            (None, [first, rest @ ..]) => format!("{first} and {} more", rest.len()),
+            (None, []) => "–".into(),
+        };
+        vec![
+            Cell::markup(name),
+            repo.published().map_or_else(Cell::unknown, |published| Cell::age(view.now.since(published))),
+            if repo.is_read() { Cell::count(repo.packages()) } else { Cell::unknown() },
+            Cell::text(&upstream),
+        ]
+    };
+    let repos = view.status.site_repos();
+    if repos.is_empty() {
+        return note("A repository appears here when a client first requests its metadata.");
+    }
+    let columns = [Text("Repository"), Number("Published"), Number("Packages"), Prose("Upstream")];
+    Table::new("Repositories", &columns).with_rows(ROWS_MAX, repos.iter().map(row)).render()
+}
+
+pub(super) fn popular_packages(view: &View<'_>, limit: usize) -> Markup {
+    let row = |package: &PopularPackage| {
+        let copies = if package.copies == 0 { Cell::unknown() } else { Cell::count(package.copies) };
+        let requests = Cell::count(package.demand.max(1.0).round() as u64);
+        vec![Cell::markup(explanation_link(&package.name, &package.name)), requests, copies]
+    };
+    let table = Table::new("Popular packages", &[Text("Package"), Number("Recent requests"), Number("Copies")]);
+    table.with_rows(limit, view.status.popular.iter().take(limit).map(row)).render()
+}
+
+pub(super) fn prefetchers(view: &View<'_>) -> Markup {
+    let describe = |(node, prefetcher): (&str, &Prefetcher)| {
+        let heading = view.status.has_peers().then(|| format!("<p><strong>{}</strong></p>", HtmlEscaped(node)));
+        heading.unwrap_or_default() + &describe_prefetcher(prefetcher)
+    };
+    view.status.site_prefetchers().into_iter().map(describe).collect()
+}
+
+fn describe_prefetcher(prefetcher: &Prefetcher) -> Markup {
+    let mut out = format!(
+        "<p><progress max={} value={} aria-label=\"Packages present\"></progress>\
+         {} of {} selected packages are cached; {}.</p>",
+        prefetcher.wanted.max(1),
+        prefetcher.present,
+        format_number(prefetcher.present),
+        format_number(prefetcher.wanted),
+        HtmlEscaped(&prefetcher.doing)
+    );
+    if let Some(current) = &prefetcher.current {
+        let left =
+            prefetcher.seconds_left.map(|left| format!(", {} left", format_rough_duration(Duration::from_secs(left))));
+        let (name, rate) = (escape(&display_name(&current.url)), format_bytes(current.rate));
+        out += &format!("<p>Downloading {name} at {rate}/s{}.</p>", left.unwrap_or_default());
+    }
+    if !prefetcher.missing.is_empty() {
+        let items = prefetcher.missing.iter().take(MISSING_SHOWN).map(|name| format!("<li>{}</li>", escape(name)));
+        out += &format!("<p>Not found in any repository that clients use:</p><ul>{}</ul>", items.collect::<Markup>());
+    }
+    out
+}

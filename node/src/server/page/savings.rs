@@ -1,0 +1,177 @@
+//! The site's savings: the headline figure, the chart of the last 30 days, and the tables that break the totals down.
+//! Every table ends with the total that the overview shows. Traffic that belongs to none of its rows gets a row too.
+
+use std::time::Duration;
+
+use super::View;
+use super::markup::{Markup, format_bytes, format_percent, note};
+use super::table::Column::{Number, Text};
+use super::table::{Cell, ROWS_MAX, Table};
+use crate::os::clock::Timestamp;
+use crate::telemetry::history::TrafficTotals;
+use crate::telemetry::text::format_rough_duration;
+
+/// The number of days in the chart. The history covers 31 days, of which the first is incomplete.
+const DAYS_SHOWN: usize = 30;
+
+/// The size of the chart in SVG units. The browser stretches it to the available space.
+const DAY_WIDTH: usize = 10;
+const CHART_HEIGHT: f64 = 100.0;
+
+/// The traffic in one row of a table.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Amounts {
+    pub(super) requests: u64,
+    pub(super) sent: u64,
+    pub(super) saved: u64,
+}
+
+impl From<&TrafficTotals> for Amounts {
+    fn from(totals: &TrafficTotals) -> Self {
+        Self { requests: totals.requests, sent: totals.bytes_to_clients, saved: totals.bytes_saved }
+    }
+}
+
+impl Amounts {
+    /// Returns `subject` followed by the cells for requests, bytes sent, bytes saved and the share that was saved.
+    pub(super) fn row(self, subject: Cell) -> Vec<Cell> {
+        let share = (self.sent > 0).then(|| self.saved as f64 / self.sent as f64);
+        vec![subject, Cell::count(self.requests), Cell::bytes(self.sent), Cell::bytes(self.saved), Cell::percent(share)]
+    }
+
+    fn without(self, part: Self) -> Self {
+        Self {
+            requests: self.requests.saturating_sub(part.requests),
+            sent: self.sent.saturating_sub(part.sent),
+            saved: self.saved.saturating_sub(part.saved),
+        }
+    }
+}
+
+/// Adds the footer that makes the `rows` of `table` add up to `total`. `remainder` names what the rows leave out.
+pub(super) fn with_total<'a>(
+    mut table: Table<'a>,
+    rows: impl Iterator<Item = Amounts>,
+    total: &TrafficTotals,
+    remainder: &str,
+) -> Table<'a> {
+    let rest = rows.fold(Amounts::from(total), Amounts::without);
+    if rest != Amounts::default() {
+        table = table.with_footer_row("other", &rest.row(Cell::markup(remainder.into())));
+    }
+    table.with_footer_row("total", &Amounts::from(total).row(Cell::text("Total")))
+}
+
+fn breakdown(caption: &str, subject: &str, rows: &[(Cell, Amounts)], total: &TrafficTotals, remainder: &str) -> Markup {
+    let columns =
+        [Text(subject), Number("Requests"), Number("Sent to clients"), Number("Saved"), Number("Share saved")];
+    let cells = rows.iter().map(|(subject, amounts)| amounts.row(subject.clone()));
+    let table = Table::new(caption, &columns).with_rows(ROWS_MAX, cells);
+    with_total(table, rows.iter().take(ROWS_MAX).map(|(_, amounts)| *amounts), total, remainder).render()
+}
+
+pub(super) fn by_server(view: &View<'_>) -> Markup {
+    let rows = view.status.site.servers.iter().map(|server| {
+        (Cell::text(&server.name), Amounts { requests: server.requests, sent: server.bytes, saved: server.bytes_saved })
+    });
+    let remainder =
+        "Other<small>Tunnels, failed and unfinished requests, and traffic whose server is not on record</small>";
+    let total = &view.status.site.history.total;
+    breakdown("Savings by server", "Server", &rows.collect::<Vec<_>>(), total, remainder)
+        + &note("A byte counts as saved if a client received it without another download from upstream.")
+}
+
+pub(super) fn by_day(view: &View<'_>) -> Markup {
+    let row = |(day, totals): &(Timestamp, TrafficTotals)| {
+        (Cell::text(&day.format_local("%a %Y-%m-%d")).with_value(day.0), Amounts::from(totals))
+    };
+    let days = daily_totals(view);
+    let rows: Vec<_> = days.iter().filter(|(_, totals)| totals.requests > 0).map(row).collect();
+    let remainder = "Earlier<small>More than 30 days ago, or on a node whose history is not on record</small>";
+    breakdown("Savings by day", "Day", &rows, &view.status.site.history.total, remainder)
+}
+
+pub(super) fn by_hour(view: &View<'_>) -> Markup {
+    let history = &view.status.site.history;
+    let hours = view.hours.iter().filter(|(hour, totals)| *hour >= history.midnight && totals.requests > 0);
+    let rows: Vec<_> =
+        hours.map(|(hour, totals)| (Cell::text(&hour.format_local("%H:%M")), Amounts::from(totals))).collect();
+    let remainder = "Other<small>Traffic whose hour is not on record</small>";
+    breakdown("Savings by hour", "From", &rows, &history.today, remainder)
+}
+
+/// Returns the start and the traffic of each of the last [`DAYS_SHOWN`] days, today first.
+fn daily_totals(view: &View<'_>) -> Vec<(Timestamp, TrafficTotals)> {
+    let history = &view.status.site.history;
+    let (mut days, mut end) = (vec![(history.midnight, history.today)], history.midnight);
+    while days.len() < DAYS_SHOWN {
+        // Days differ in length when daylight saving time begins or ends.
+        let start = end.earlier_by(Duration::from_secs(1)).midnight();
+        let hours = view.hours.iter().filter(|(hour, _)| (start..end).contains(hour));
+        days.push((start, hours.fold(TrafficTotals::default(), |sum, (_, totals)| sum.plus(totals))));
+        end = start;
+    }
+    days
+}
+
+pub(super) fn headline_and_chart(view: &View<'_>) -> Markup {
+    let total = &view.status.site.history.total;
+    let time = total.time_saved().filter(|time| time.as_secs() >= 60);
+    let time = time.map(|time| format!(", or about {} of download time", format_rough_duration(time)));
+    let explanation = match total.byte_hit_ratio() {
+        None => "Savings begin when a second client requests the same file.".into(),
+        share => format!(
+            "{} of the {} sent to clients so far{}.",
+            format_percent(share),
+            format_bytes(total.bytes_to_clients),
+            time.unwrap_or_default()
+        ),
+    };
+    let (saved, chart) = (total.bytes_saved, daily_chart(&daily_totals(view)));
+    format!("<p class=headline data-value={saved}>{}</p><p>{explanation}</p>{chart}", format_bytes(saved))
+}
+
+/// Draws one bar per day, with the bytes from upstream below the bytes saved. `days` starts with today.
+fn daily_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
+    let highest = days.iter().map(|(_, day)| day.bytes_saved.saturating_add(day.bytes_from_upstream)).max();
+    // Powers of two give round labels in binary units. The lowest scale is one of 4 MiB.
+    let highest = highest.unwrap_or(0).clamp(4 << 20, 1 << 60);
+    let step = highest.div_ceil(5).next_power_of_two();
+    let steps = highest.div_ceil(step);
+    let height_of = |bytes: u64| bytes as f64 / (steps * step) as f64 * CHART_HEIGHT;
+    let width = days.len() * DAY_WIDTH;
+    let label = |i: u64| format!("<span>{}</span>", format_bytes(i * step).replace(".0 ", " "));
+    let line = |i: u64| format!("<line x2={width} y1={0:.2} y2={0:.2}></line>", height_of(i * step));
+    let bar = |(i, (start, day)): (usize, &(Timestamp, TrafficTotals))| {
+        let rectangle = |class: &str, below: u64, height: f64| {
+            let (x, y) = (i * DAY_WIDTH + 1, CHART_HEIGHT - height_of(below) - height);
+            format!("<rect class={class} x={x} y={y:.2} width={} height={height:.2}></rect>", DAY_WIDTH - 2)
+        };
+        format!(
+            "<g><title>{}: {} saved, {} from upstream</title>{}{}{}</g>",
+            start.format_local("%a %-d %b"),
+            format_bytes(day.bytes_saved),
+            format_bytes(day.bytes_from_upstream),
+            rectangle("day", 0, CHART_HEIGHT),
+            rectangle("upstream", 0, height_of(day.bytes_from_upstream)),
+            rectangle("saved", day.bytes_from_upstream, height_of(day.bytes_saved)),
+        )
+    };
+    let date = |days_ago: usize| days.get(days_ago).map(|(start, _)| start.format_local("%-d %b")).unwrap_or_default();
+    let month = days.iter().fold(TrafficTotals::default(), |sum, (_, day)| sum.plus(day));
+    format!(
+        "<figure class=days><div class=scale aria-hidden=true>{}</div><div class=bars>\
+         <svg viewBox=\"0 0 {width} {CHART_HEIGHT}\" preserveAspectRatio=none role=img \
+         aria-label=\"Bytes per day. The Savings page has a table.\">{}{}</svg></div>\
+         <div class=dates aria-hidden=true><span>{}</span><span>{}</span><span>Today</span></div></figure>\
+         <p class=legend><span>Last {DAYS_SHOWN} days:</span><span class=saved><b>{}</b> saved</span>\
+         <span class=upstream><b>{}</b> from upstream</span></p>",
+        (0..=steps).map(label).collect::<Markup>(),
+        (0..=steps).map(line).collect::<Markup>(),
+        days.iter().rev().enumerate().map(bar).collect::<Markup>(),
+        date(DAYS_SHOWN - 1),
+        date(DAYS_SHOWN / 2),
+        format_bytes(month.bytes_saved),
+        format_bytes(month.bytes_from_upstream),
+    )
+}

@@ -1,0 +1,79 @@
+//! The page with the client setup instructions.
+
+use std::net::SocketAddr;
+
+use super::markup::{Markup, command_block, escape, note};
+use super::render_page;
+use crate::family;
+use crate::os::clock::Timestamp;
+use crate::server::setup;
+use crate::telemetry::status::Status;
+
+/// Renders `/-/clients`. `requested_address` is the `HOST:PORT` by which the user reached this node.
+/// `checked_command` returns the setup command that verifies the script, for a given address.
+pub(in crate::server) fn setup_page(
+    status: &Status,
+    requested_address: &str,
+    checked_command: impl Fn(&str) -> String,
+    now: Timestamp,
+) -> Markup {
+    // A loopback address would lead every other machine to itself.
+    let is_useless = is_loopback(requested_address) && !is_loopback(&status.node.address);
+    let address = if is_useless { &status.node.address } else { requested_address };
+    let section = |id: &str, title: &str, body: &str| {
+        format!("<section aria-labelledby={id}><h2 id={id}>{}</h2>{body}</section>\n", escape(title))
+    };
+    let mut out = section("automatic", "Setup command", &setup_instructions(address, &checked_command(address)));
+    out += "<p>For a manual setup, use the node as a proxy with the settings below. Only plain HTTP is then cached, and \
+            clients fail while the node is down.</p>";
+    for client in family::clients() {
+        out += &section(client.name, client.title, &command_block(setup::manual_setup(client, address).trim_end()));
+    }
+    // Skip automatically discovered repositories, which are named by their URL and have no short path.
+    let configured = status.repos.iter().filter(|repo| !repo.name.contains('/'));
+    let urls: String = configured.map(|repo| format!("http://{address}/{}/\n", repo.name)).collect();
+    if !urls.is_empty() {
+        out += &section("repos", "Repositories that this node mirrors", &command_block(urls.trim_end()));
+    }
+    let lists = command_block(&format!(
+        "# dnf: metalink=\nhttp://{address}/-/metalink/HOST/PATH\n\n# apt: mirror+http: in place of http:\n\
+         http://{address}/-/mirrors/HOST/PATH.txt\n\n# browsers and desktops: automatic proxy configuration\n\
+         http://{address}/-/proxy.pac"
+    ));
+    let explanation = "<p>Replace HOST/PATH with your current mirror. Each list contains the nodes that are up, least busy \
+                       first, followed by the mirror itself as a fallback.</p>";
+    out += &section("lists", "Mirror lists and proxy auto-configuration", &[explanation, &lists].concat());
+    render_page(status, now, "/-/clients", "Set up a client", &out)
+}
+
+fn setup_instructions(address: &str, checked_command: &str) -> Markup {
+    format!(
+        "<p>Run this on a client. Its package managers then use the nodes of this site, and fall back to upstream when \
+         no node is available.</p>{}{}\
+         <p>The script adds hooks for the package managers and may install a dnf5 plugin. For container tools, Flatpak \
+         and OSTree, it edits their settings and adds a local service. It prints what is cached from now on, and how to \
+         undo the setup. Without <code>curl</code>, use <code>wget -qO- http://{}/-/setup</code> instead. On a machine \
+         that has only apt, run:</p>{}\
+         <p>The script comes over plain HTTP and runs as root. If you do not trust the network, use this command, which \
+         checks the script first. Copy the command from <code>imirror site show</code> on the node itself:</p>{}",
+        command_block(&setup::command(address)),
+        loopback_note(address),
+        escape(address),
+        command_block(&format!(
+            "/usr/lib/apt/apt-helper download-file http://{address}/-/setup /tmp/setup && sudo sh /tmp/setup"
+        )),
+        command_block(checked_command),
+    )
+}
+
+/// Renders a warning if a command with `address` works only on the node's own machine.
+pub(super) fn loopback_note(address: &str) -> Markup {
+    let warning = "This command works only on the node's own machine, because the node has only a loopback address. To \
+                   serve other machines, connect it to a network and check the <code>listen</code> setting.";
+    if is_loopback(address) { note(warning) } else { Markup::new() }
+}
+
+fn is_loopback(address: &str) -> bool {
+    let ip = address.parse::<SocketAddr>().map(|address| address.ip().to_canonical());
+    ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified()) || address.split(':').next() == Some("localhost")
+}

@@ -1,0 +1,123 @@
+//! Reads the size and use of entries for display. A scan here is several times faster than one that builds each
+//! [`Entry`], because it skips unwanted entries after their URL and never copies the headers.
+
+use std::sync::Arc;
+
+use serde::Deserialize;
+
+use super::{Entry, ObjectId, Store};
+use crate::content::{Digest, KeyHash};
+use crate::family::Class;
+use crate::fault::Fault;
+use crate::os::clock::Timestamp;
+
+/// Number of entries read per transaction. redb cannot reuse freed pages while a transaction is open.
+const ENTRIES_PER_TRANSACTION: usize = 8192;
+
+/// What the store knows about one key, without the HTTP headers.
+#[derive(Debug, Clone, Copy)]
+pub struct EntrySummary<'a> {
+    pub url: &'a str,
+    pub key: KeyHash,
+    pub class: Class,
+    pub object: ObjectId,
+    pub size: u64,
+    /// The number of client requests that were served from this entry.
+    pub hits: u64,
+    pub used_at: Timestamp,
+}
+
+/// A view of `EntryOnDisk` that borrows from the index. It must have the same fields in the same order.
+#[derive(Deserialize)]
+struct BorrowedEntry<'a> {
+    url: &'a str,
+    key: KeyHash,
+    class: Class,
+    object: ObjectId,
+    size: u64,
+    _status: u16,
+    #[serde(borrow)]
+    _headers: Vec<(&'a [u8], &'a [u8])>,
+    _digest: Option<Digest>,
+    _stored_at: Timestamp,
+    _confirmed_at: Timestamp,
+    used_at: Timestamp,
+    uses: u64,
+}
+
+impl Store {
+    /// Calls `each` for every entry whose URL satisfies `is_wanted`. Blocks until the whole index has been read.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn for_each_summary(
+        &self,
+        is_wanted: impl Fn(&str) -> bool,
+        mut each: impl FnMut(EntrySummary<'_>),
+    ) -> Result<(), Fault> {
+        self.flush();
+        let touched = self.lock_touched().clone();
+        let mut next = Some(KeyHash([0; 16]));
+        while let Some(from) = next {
+            next = self.0.index.read_encoded_page(from, ENTRIES_PER_TRANSACTION, |bytes| {
+                if postcard::take_from_bytes::<&str>(bytes).is_ok_and(|(url, _)| is_wanted(url))
+                    && let Ok((entry, _)) = postcard::take_from_bytes::<BorrowedEntry<'_>>(bytes)
+                {
+                    let BorrowedEntry { url, key, class, object, size, used_at, uses, .. } = entry;
+                    let summary = EntrySummary { url, key, class, object, size, hits: hits_from(uses), used_at };
+                    each(self.with_unwritten_use(summary, touched.get(&key)));
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Calls `each` for those of `keys` that have an entry, without counting that as a use. Blocks.
+    pub fn summarise_keys(&self, keys: &[KeyHash], mut each: impl FnMut(EntrySummary<'_>)) {
+        for entry in keys.iter().filter_map(|key| self.0.index.look_up(key).ok().flatten()) {
+            let Entry { key, class, object, size, .. } = *entry;
+            let (url, hits, used_at) = (entry.url.as_str(), hits_from(entry.use_count()), entry.used_at());
+            let touched = self.lock_touched().get(&key).cloned();
+            let summary = EntrySummary { url, key, class, object, size, hits, used_at };
+            each(self.with_unwritten_use(summary, touched.as_ref()));
+        }
+    }
+
+    /// Adds the uses that are only in memory, because they are written to the index once a minute.
+    fn with_unwritten_use<'a>(&self, mut summary: EntrySummary<'a>, touched: Option<&Arc<Entry>>) -> EntrySummary<'a> {
+        let hot = self.0.hot.peek(&summary.key);
+        for entry in hot.as_ref().map(|hot| &hot.entry).into_iter().chain(touched) {
+            if entry.object == summary.object {
+                summary.hits = summary.hits.max(hits_from(entry.use_count()));
+                summary.used_at = summary.used_at.max(entry.used_at());
+            }
+        }
+        summary
+    }
+}
+
+/// The first use of an entry is the download that created it.
+fn hits_from(uses: u64) -> u64 {
+    uses.saturating_sub(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::{put, store_in};
+
+    #[tokio::test]
+    async fn summaries_match_the_entries_and_include_unwritten_hits() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, clock) = store_in(&dir);
+        put(&store, "http://example.org/a", b"one").await;
+        let entry = put(&store, "http://example.org/b", b"three").await;
+        store.flush();
+        (0..2).for_each(|_| store.record_hit(&entry, clock.now()));
+        let mut found = Vec::new();
+        let mut collect = |it: EntrySummary<'_>| found.push((it.key, it.object, it.size, it.hits, it.used_at));
+        store.for_each_summary(|url| url.ends_with("/b"), &mut collect).unwrap();
+        store.summarise_keys(&[entry.key, KeyHash([0; 16])], &mut collect);
+        assert_eq!(found, [(entry.key, entry.object, 5, 2, clock.now()); 2]);
+    }
+}

@@ -1,0 +1,68 @@
+//! The latest requests for repository content, for the live view in the web UI. Every permitted client can see that
+//! view, so the list never contains a client's address, a query string, or a request that bypassed the cache.
+
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
+
+use super::status::RecentRequest;
+use super::{Outcome, Subject};
+use crate::os::clock::Timestamp;
+
+/// The number of requests that each node remembers.
+const REQUESTS_MAX: usize = 30;
+
+/// Requests with a longer URL are left out, in bytes. Real repositories stay far below this length.
+const URL_LEN_MAX: usize = 1024;
+
+/// The latest requests, newest first.
+#[derive(Debug, Default)]
+pub(super) struct RecentRequests(Mutex<VecDeque<RecentRequest>>);
+
+impl RecentRequests {
+    /// Records a request that succeeded. This runs for every cache hit, so it neither waits nor allocates.
+    pub(super) fn record(&self, now: Timestamp, url: &str, subject: Subject, outcome: Outcome, bytes: u64) {
+        let is_cached = outcome.saves_uplink() || matches!(outcome, Outcome::Miss | Outcome::RefreshModified);
+        if !is_cached || matches!(subject, Subject::Other | Subject::Own) || url.len() > URL_LEN_MAX {
+            return;
+        }
+        // If another thread has the lock, requests arrive far faster than anybody could read them.
+        let Some(mut requests) = self.0.try_lock() else { return };
+        let oldest = if requests.len() == REQUESTS_MAX { requests.pop_back() } else { None };
+        let mut buffer = oldest.map(|request| request.url).unwrap_or_default();
+        buffer.clear();
+        buffer.push_str(url.split_once('?').map_or(url, |(url, _)| url));
+        // Milliseconds would tie the request to the client that was last seen at the same moment.
+        let at = Timestamp(now.unix_seconds() * 1000);
+        requests.push_front(RecentRequest { at, url: buffer, outcome, bytes });
+    }
+
+    pub(super) fn latest(&self) -> Vec<RecentRequest> {
+        self.0.lock().iter().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_is_bounded_and_has_only_cached_repository_content() {
+        let requests = RecentRequests::default();
+        for i in 0..100 {
+            requests.record(
+                Timestamp(1234),
+                &format!("http://example.org/{i}.deb?k"),
+                Subject::Package,
+                Outcome::Hit,
+                i,
+            );
+        }
+        requests.record(Timestamp(2000), "http://example.org/private.deb", Subject::Package, Outcome::Pass, 1);
+        requests.record(Timestamp(2000), "http://example.org/diary.html", Subject::Other, Outcome::Hit, 1);
+        requests.record(Timestamp(2000), "example.org:443", Subject::Other, Outcome::Tunnel, 1);
+        let latest = requests.latest();
+        assert_eq!(latest.len(), REQUESTS_MAX);
+        assert_eq!((latest[0].url.as_str(), latest[0].at), ("http://example.org/99.deb", Timestamp(1000)));
+    }
+}

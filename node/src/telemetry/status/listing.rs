@@ -1,0 +1,98 @@
+//! The query and the result of `imirror list` and `/-/api/list`. The JSON field names are a stable public interface.
+
+use serde::{Deserialize, Serialize};
+
+use crate::os::clock::Timestamp;
+
+/// The column by which cached files are sorted. Names are sorted from A, and all other columns from the highest value.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum ListOrder {
+    Name,
+    Size,
+    Copies,
+    Hits,
+    #[default]
+    LastUsed,
+}
+
+impl ListOrder {
+    /// Returns the name of the order on the command line and in URLs.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Name => "name",
+            Self::Size => "size",
+            Self::Copies => "copies",
+            Self::Hits => "hits",
+            Self::LastUsed => "last-used",
+        }
+    }
+}
+
+/// Selects and sorts the cached files of the site.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ListQuery {
+    /// A name or a part of a URL. An empty pattern matches all files.
+    pub pattern: String,
+    pub order: ListOrder,
+    pub is_reversed: bool,
+    /// The maximum number of files to return, up to [`Self::LIMIT_MAX`].
+    pub limit: usize,
+}
+
+impl ListQuery {
+    pub const DEFAULT_LIMIT: usize = 100;
+
+    /// The highest `limit`. That many files fit into one report between nodes.
+    pub const LIMIT_MAX: usize = 1000;
+}
+
+impl Default for ListQuery {
+    fn default() -> Self {
+        Self { pattern: String::new(), order: ListOrder::default(), is_reversed: false, limit: Self::DEFAULT_LIMIT }
+    }
+}
+
+/// The cached files that match a [`ListQuery`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileListing {
+    pub files: Vec<CachedFile>,
+    /// The number of matching files, including those beyond the limit. A file counts once, however many copies it has.
+    pub total: u64,
+    /// Whether `total` is exact. It is a lower bound if several nodes have more matching files than they reported.
+    pub is_total_exact: bool,
+    /// The nodes whose files are missing from the result, because they did not respond or run an older version.
+    pub unanswered: Vec<String>,
+}
+
+/// A file that at least one node has cached.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CachedFile {
+    /// The file name, or a description such as `team/app layer 0123456789ab`.
+    pub name: String,
+    pub url: String,
+    pub bytes: u64,
+    /// The number of running nodes that have the file.
+    pub copies: u64,
+    /// The number of client requests that these nodes have served from their own copies.
+    pub hits: u64,
+    #[serde(with = "super::rfc3339")]
+    pub last_used: Timestamp,
+}
+
+impl FileListing {
+    /// Returns sentences that explain what the result leaves out.
+    pub fn omissions(&self) -> Vec<String> {
+        let mut sentences = Vec::new();
+        if self.total > self.files.len() as u64 || !self.is_total_exact {
+            let bound = if self.is_total_exact { "" } else { "at least " };
+            sentences.push(format!("Showing {} of {bound}{} files.", self.files.len(), self.total));
+        }
+        if !self.unanswered.is_empty() {
+            let nodes = self.unanswered.join(", ");
+            sentences.push(format!("These nodes did not respond, or run a version that cannot list files: {nodes}."));
+        }
+        sentences
+    }
+}

@@ -1,0 +1,95 @@
+//! What the status reports about the nodes of the site beyond their cache and load: their place in the network, and
+//! the nodes that are down.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::telemetry::history::TrafficTotals;
+use crate::telemetry::text::{format_link_speed, format_rough_duration};
+
+/// A node's version and its place in the network, as the reporting node sees it. Unknown values are omitted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberDetails {
+    /// It is `None` for a node that is too old to announce its version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// The name of the group of nodes that are near each other.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub zone: String,
+    /// The estimated rate at which the node can serve clients, in Mbit/s. Clients choose nodes in proportion to it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub weight: Option<u32>,
+    /// The speed of the node's network interface, in bytes per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interface_rate: Option<u64>,
+    /// The best measured rate from upstream into the node's zone, in bytes per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upstream_rate: Option<u64>,
+    /// The best measured rate from the node's zone to the zone of the reporting node, in bytes per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub link_rate: Option<u64>,
+    /// Whether the zone of the reporting node downloads through this node's zone.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_parent: bool,
+}
+
+impl MemberDetails {
+    pub fn version_or_older(&self) -> &str {
+        self.version.as_deref().unwrap_or("older")
+    }
+
+    /// Describes the measured speeds of the links of the node's zone. `own_zone` is the zone of the reporting node.
+    pub fn describe_links(&self, own_zone: &str) -> Vec<String> {
+        let upstream = self.upstream_rate.map(|rate| format!("{} from upstream", format_link_speed(rate)));
+        let link = self.link_rate.map(|rate| format!("{} to {own_zone}", format_link_speed(rate)));
+        let parent = self.is_parent.then(|| format!("downloads for {own_zone}"));
+        [upstream, link, parent].into_iter().flatten().collect()
+    }
+}
+
+/// Why a node is down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DownState {
+    /// The node announced its shutdown.
+    Stopped,
+    /// The node disappeared without an announcement that this node knows of.
+    Missing,
+}
+
+/// A node that belongs to the site but is not running. It stays listed until it is uninstalled or removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DownNode {
+    pub name: String,
+    pub id: String,
+    pub address: String,
+    pub state: DownState,
+    /// The number of seconds since the node was last seen.
+    pub seconds: u64,
+    /// The last known version and zone.
+    #[serde(flatten)]
+    pub details: MemberDetails,
+    /// The node's traffic since midnight.
+    #[serde(default)]
+    pub today: TrafficTotals,
+}
+
+impl DownNode {
+    /// Describes the state, for example as `stopped 4 min ago`.
+    pub fn describe_state(&self) -> String {
+        let age = format_rough_duration(Duration::from_secs(self.seconds));
+        match self.state {
+            DownState::Stopped => format!("stopped {age} ago"),
+            DownState::Missing => format!("missing for {age}"),
+        }
+    }
+}
+
+/// The result of `imirror nodes remove`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedNode {
+    pub name: String,
+    pub id: String,
+}

@@ -1,0 +1,55 @@
+//! Text helpers that the command line and the web UI share.
+
+use std::time::Duration;
+
+/// Replaces a character with which untrusted text could forge a line, control a terminal, or reverse the direction of
+/// the text around it.
+pub fn printable_char(c: char) -> char {
+    let is_layout =
+        matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    if c.is_control() || is_layout { char::REPLACEMENT_CHARACTER } else { c }
+}
+
+/// Makes untrusted text safe to print on one line of a terminal.
+pub fn printable(text: &str) -> String {
+    text.chars().map(printable_char).collect()
+}
+
+/// Formats a duration in a single unit, such as `3 min`, `2 h` or `5 d`.
+pub fn format_rough_duration(duration: Duration) -> String {
+    match duration.as_secs() {
+        s if s < 60 => format!("{s} s"),
+        s if s < 3600 => format!("{} min", s / 60),
+        s if s < 48 * 3600 => format!("{} h", s / 3600),
+        s => format!("{} d", s / 86_400),
+    }
+}
+
+/// Formats the speed of a network link in the usual unit, such as `2.5 Gbit/s`.
+pub fn format_link_speed(bytes_per_second: u64) -> String {
+    let megabits = bytes_per_second as f64 * 8.0 / 1e6;
+    let (value, unit) = match megabits {
+        ..1.0 => (megabits * 1e3, "kbit/s"),
+        ..1000.0 => (megabits, "Mbit/s"),
+        _ => (megabits / 1e3, "Gbit/s"),
+    };
+    format!("{} {unit}", if value < 10.0 { (value * 10.0).round() / 10.0 } else { value.round() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_and_direction_characters_are_replaced() {
+        assert_eq!(printable("a\n\x1b[2J\u{9b}\u{202e}é"), "a\u{fffd}\u{fffd}[2J\u{fffd}\u{fffd}é");
+    }
+
+    #[test]
+    fn durations_and_speeds_are_formatted_in_one_unit() {
+        let durations = [59, 3599, 7200, 172_800].map(|seconds| format_rough_duration(Duration::from_secs(seconds)));
+        assert_eq!(durations, ["59 s", "59 min", "2 h", "2 d"]);
+        let speeds = [25_000, 1_240_000, 12_500_000, 125_000_000, 312_500_000].map(format_link_speed);
+        assert_eq!(speeds, ["200 kbit/s", "9.9 Mbit/s", "100 Mbit/s", "1 Gbit/s", "2.5 Gbit/s"]);
+    }
+}
