@@ -1,10 +1,12 @@
 //! Remembers the digests that index pages and other metadata list, because a tool's request for a file names none.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 
 use imirror_common::digest::{Algorithm, Digest};
 use imirror_common::url::{KeyHash, Url};
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 
 /// The number of files in each of the two generations. Together they take about 13 MiB.
 const GENERATION_SIZE: usize = if cfg!(test) { 100 } else { 100_000 };
@@ -34,7 +36,7 @@ impl KnownDigests {
     /// Any local user can request a page that lists another server's files. If two listings disagree, neither is
     /// trusted, and the file bypasses the cache.
     pub(super) fn record(&self, url: &Url, sha256: Option<&Digest>) {
-        let (key, listed) = (url.key_hash(), sha256.and_then(|digest| digest.bytes().try_into().ok()));
+        let (key, listed) = (key_of(url), sha256.and_then(|digest| digest.bytes().try_into().ok()));
         let mut generations = self.0.lock();
         let is_consistent = generations.get(&key).is_none_or(|known| known == listed);
         if generations.current.len() >= GENERATION_SIZE {
@@ -44,8 +46,13 @@ impl KnownDigests {
     }
 
     pub(super) fn get(&self, url: &Url) -> Option<Digest> {
-        Digest::new(Algorithm::Sha256, &self.0.lock().get(&url.key_hash())??)
+        Digest::new(Algorithm::Sha256, &self.0.lock().get(&key_of(url))??)
     }
+}
+
+/// Ignores percent-encoding, because pip encodes a link in its own way before it requests the file.
+fn key_of(url: &Url) -> KeyHash {
+    KeyHash::of(&Cow::<[u8]>::from(percent_decode_str(url.as_str())))
 }
 
 #[cfg(test)]
@@ -64,6 +71,13 @@ mod tests {
             digests.record(&url(0), listed.as_ref());
             assert_eq!(digests.get(&url(0)), *known);
         }
+    }
+
+    #[test]
+    fn digest_is_found_under_another_encoding_of_its_url() {
+        let (digests, digest) = (KnownDigests::default(), Digest::new(Algorithm::Sha256, &[1; 32]));
+        digests.record(&Url::parse("https://example.org/a-1+cpu.whl").unwrap(), digest.as_ref());
+        assert_eq!(digests.get(&Url::parse("https://example.org/a-1%2Bcpu.whl").unwrap()), digest);
     }
 
     #[test]

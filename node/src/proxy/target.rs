@@ -154,10 +154,7 @@ fn parse_absolute_form(uri: &Uri) -> Result<Target, Fault> {
 
 /// Parses the `///host/path` that follows `HTTPS`.
 fn parse_https_path(tail: &str) -> Result<Target, Fault> {
-    let rest = tail.trim_start_matches('/');
-    let (authority, path) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
-    // pip percent-encodes the colon before the port, because the authority is part of the path here.
-    resource_target(true, &authority.replace("%3A", ":"), path)
+    Ok(Target::Resource(Url::from_https_path(tail)?))
 }
 
 /// Parses a target under `/-/list/`, which stands for a mirror list. dnf and zypper insert the file's path before the

@@ -87,6 +87,14 @@ impl Url {
         Ok(Self { text: url.into(), host: if https { 8 } else { 7 }, path })
     }
 
+    /// Parses the `///HOST/PATH` that follows `/HTTPS` in a request to a node or the local proxy.
+    pub fn from_https_path(tail: &str) -> Result<Self, BadUrl> {
+        let rest = tail.trim_start_matches('/');
+        let (authority, path) = rest.find(['/', '?']).map_or((rest, ""), |at| rest.split_at(at));
+        // pip percent-encodes the colon before the port, because the authority is part of the path here.
+        Self::from_parts(true, &authority.replace("%3A", ":"), path)
+    }
+
     pub fn as_str(&self) -> &str {
         &self.text
     }

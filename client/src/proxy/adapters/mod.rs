@@ -101,7 +101,7 @@ fn path_and_query(request: &Request) -> &str {
 
 /// Returns the URL that a path of the form `/HTTPS///HOST/PATH` stands for.
 fn origin_url(path_and_query: &str) -> Option<Url> {
-    Url::parse(&format!("https://{}", path_and_query.strip_prefix("/HTTPS///")?)).ok()
+    Url::from_https_path(path_and_query.strip_prefix("/HTTPS///")?).ok()
 }
 
 /// Splits the path of `url` into its directories, outermost first, and its file name.
