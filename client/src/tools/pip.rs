@@ -1,7 +1,4 @@
 //! pip. It has no fallback, so its settings are a link that leads nowhere unless the proxy is available.
-//!
-//! The setup does not run pip. It edits none of pip's files, and starting pip as root can write files that `--undo`
-//! does not know.
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -32,7 +29,7 @@ impl Tool for Pip {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        ["pip3", "pip"].iter().any(|name| machine.find_program(name).is_some())
+        find_pip(machine).is_some()
     }
 
     fn opt_in_cost(&self) -> Option<&'static str> {
@@ -81,9 +78,24 @@ impl Tool for Pip {
         Ok(vec![Edit { path: MAIN_CONFIG.to_owned(), text }])
     }
 
+    /// Lists the settings that apply to all users, in case this pip reads a file that `plan` does not know.
+    fn validate(&self, machine: &Machine) -> Result<()> {
+        let program = find_pip(machine).context("pip is not installed")?;
+        let listing = machine.host.run(&["env", "HOME=/nonexistent", &program, "config", "list"])?;
+        for (key, value) in listing.lines().filter_map(|line| line.split_once('=')) {
+            let is_index_option = key.rsplit('.').next().is_some_and(is_index_option);
+            ensure!(!is_index_option || value.contains(PROXY_ADDRESS), "`pip config list` shows {key}");
+        }
+        Ok(())
+    }
+
     fn watched_paths(&self) -> &'static [&'static str] {
         &LINK_PATHS
     }
+}
+
+fn find_pip(machine: &Machine) -> Option<String> {
+    machine.find_program("pip3").or_else(|| machine.find_program("pip"))
 }
 
 fn is_index_option(key: &str) -> bool {
