@@ -37,11 +37,13 @@ write() { # PATH MODE COMMAND…
   shift 2
   { remove "$work/written" && "$@" >"$work/written"; } || no_room
   [ "$mode" = 644 ] || chmod "$mode" "$work/written" || no_room
-  if [ -n "$package" ] && [ "$(sha256 "$work/written")" = "$(sha256 "$root$package/scripts/${2:-}")" ]; then
-    write_link "$written" "$package/scripts/$2"
-  else
-    stage_written "$written"
-  fi
+  [ -z "$package" ] || for packaged in "$package/scripts/${2:-}" "$package/scripts/${2:-}.bash"; do
+    if [ -f "$root$packaged" ] && [ "$(sha256 "$work/written")" = "$(sha256 "$root$packaged")" ]; then
+      write_link "$written" "$packaged"
+      return
+    fi
+  done
+  stage_written "$written"
 }
 
 # Stages a symbolic link as a file of the current family. TARGET must contain `imirror`, which marks the link as ours.

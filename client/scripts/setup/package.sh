@@ -43,9 +43,9 @@ END
 # Prints a program as the setup would install it, or nothing if it is only a part of others. deploy/packages calls this
 # function to create the files in $PACKAGE_DIRECTORY/scripts.
 # Sets $SELF, $root.
-print_packaged_program() { # NAME
-  # The package must not depend on the shell of the machine that builds it.
-  SELF=$PACKAGE_SCRIPT root=/nonexistent
+print_packaged_program() { # NAME ROOT
+  # The `#!` line depends on the shell of the system under ROOT.
+  SELF=$PACKAGE_SCRIPT root=$2
   case $1:$(program "$1") in
     client.sh:* | environment.sh:*) ;;
     *.py:* | *.pl:* | "$1:#!"*) program "$1" ;;

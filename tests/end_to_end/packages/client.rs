@@ -91,6 +91,8 @@ fn client_deb_sets_up_a_fresh_system_and_its_removal_undoes_that() {
 #[test]
 fn client_rpm_sets_up_dnf_and_its_removal_undoes_that() {
     let fixture = PackageFixture::new(fedora());
+    // As on Fedora, where the hooks therefore have another first line.
+    fixture.machine.shell("ln -sf bash /bin/sh");
     fixture.client_package_life("dnf", "dnf remove --noautoremove imirror-client; rm -f /etc/imirror-client.conf*");
 }
 
