@@ -111,8 +111,10 @@ impl Peer {
             (None, Some(path)) if path.is_on_link => {
                 path.least_round_trip >= ON_LINK_ROUND_TRIP_MAX && now.since(self.connected_at) >= SETTLING_TIME
             }
-            (None, Some(path)) => {
-                path.least_round_trip >= ROUTED_ROUND_TRIP_MAX || self.subnet.is_some_and(|it| probes.is_thin(it))
+            (None, Some(path)) if path.least_round_trip >= ROUTED_ROUND_TRIP_MAX => true,
+            // A far peer stays far until a probe shows otherwise. A node of a version without zones cannot be probed.
+            (None, Some(_)) => {
+                self.subnet.and_then(|subnet| probes.is_thin(subnet)).unwrap_or(self.is_far && self.report.is_some())
             }
         };
         core::mem::replace(&mut self.is_far, is_far) != is_far

@@ -58,10 +58,10 @@ pub(super) fn is_fast(took: Duration, round_trip: Duration) -> bool {
 }
 
 impl Probes {
-    /// Returns whether the link to `subnet` is known to be thin.
-    pub(super) fn is_thin(&self, subnet: Subnet) -> bool {
+    /// Returns whether the link to `subnet` is thin, or `None` if it has not been probed.
+    pub(super) fn is_thin(&self, subnet: Subnet) -> Option<bool> {
         let tolerated = |history: &ProbeHistory| if history.was_ever_fast { FAILURES_MAX } else { 1 };
-        self.subnets.get(&subnet).is_some_and(|history| history.failures >= tolerated(history))
+        self.subnets.get(&subnet).map(|history| history.failures >= tolerated(history))
     }
 
     pub(super) fn is_due(&self, now: Instant, subnet: Subnet) -> bool {
