@@ -263,7 +263,8 @@ impl World {
         self.handle_input(number, Input::Leave);
         let open: Vec<u64> = self.nodes[number].connections.values().flatten().copied().collect();
         for connection in open {
-            self.close(number, connection);
+            // The daemon gives its `Bye` messages time to arrive before it closes the connections.
+            self.close(number, connection, 50 * MILLI);
         }
         self.crash(number);
     }
@@ -383,7 +384,7 @@ impl World {
         match output {
             Output::Send { to, frame, lane } => self.send(number, to, frame, lane),
             Output::Dial(address) => self.dial(number, address),
-            Output::Disconnect { connection, .. } => self.close(number, connection.0),
+            Output::Disconnect { connection, .. } => self.close(number, connection.0, 0),
             Output::Misbehaved { peer, why } => self.nodes[number].reported_faults.push((peer, why)),
             Output::DuplicateIdentity => self.nodes[number].duplicates += 1,
             Output::Revalidate(key) => self.schedule_revalidation(number, key),
@@ -436,9 +437,9 @@ impl World {
         }
     }
 
-    /// Closes one end of a connection. The other end is notified unless the connection is cut.
-    fn close(&mut self, number: usize, id: u64) {
-        let latency = self.latency();
+    /// Closes one end of a connection. The other end is notified after `delay`, unless the connection is cut.
+    fn close(&mut self, number: usize, id: u64, delay: Micros) {
+        let latency = self.latency() + delay;
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let end = usize::from(connection.ends[1] == number && connection.open[1]);
         connection.open[end] = false;
