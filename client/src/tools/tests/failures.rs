@@ -104,7 +104,8 @@ fn linked_file_is_edited_in_place_and_keeps_its_mode() {
 
 #[test]
 fn file_that_cannot_be_edited_is_left_alone() {
-    let cases: [(fn(&Path), &str); 5] = [
+    type CreateEntry = fn(&Path);
+    let cases: [(CreateEntry, &str); 5] = [
         (|path| symlink("/dev/null", path).unwrap(), "is a link to /dev/null"),
         (|path| symlink("daemon.json", path).unwrap(), "loop of symbolic links"),
         (|path| fs::create_dir(path).unwrap(), "not a regular file"),

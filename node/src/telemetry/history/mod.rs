@@ -279,7 +279,7 @@ impl TrafficTotals {
     }
 
     /// Returns the fields in declaration order, which is also their order in the history file.
-    fn to_numbers(&self) -> [u64; TOTALS_FIELDS] {
+    fn to_numbers(self) -> [u64; TOTALS_FIELDS] {
         let s = self;
         [
             s.bytes_from_memory,
