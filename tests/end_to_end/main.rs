@@ -36,6 +36,7 @@ mod packages;
 mod prefetch;
 mod read_ahead;
 mod redirected;
+mod reference;
 mod registries;
 mod repositories;
 mod republished;

@@ -119,7 +119,7 @@ fn deployment_files_use_only_existing_metrics() {
 
 #[test]
 fn documented_prometheus_configuration_is_valid() {
-    let guide = std::fs::read_to_string(deploy_file("../docs/operating.md")).unwrap();
+    let guide = std::fs::read_to_string(deploy_file("../docs/monitoring.md")).unwrap();
     let text = guide.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("a configuration");
     let dir = tempfile::tempdir().unwrap();
     std::fs::copy(deploy_file("prometheus/alerts.yml"), dir.path().join("alerts.yml")).unwrap();

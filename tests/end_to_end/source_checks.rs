@@ -23,11 +23,11 @@ impl Findings {
     }
 }
 
-fn workspace_root() -> &'static Path {
+pub(crate) fn workspace_root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-fn read_source(name: &str) -> String {
+pub(crate) fn read_source(name: &str) -> String {
     std::fs::read_to_string(workspace_root().join(name)).unwrap_or_else(|e| panic!("{name}: {e}"))
 }
 
@@ -55,12 +55,12 @@ fn files_under(dir: &str, is_wanted: impl Fn(&Path) -> bool) -> BTreeMap<PathBuf
     found
 }
 
-fn rust_sources(dir: &str) -> BTreeMap<PathBuf, String> {
+pub(crate) fn rust_sources(dir: &str) -> BTreeMap<PathBuf, String> {
     files_under(dir, |path| path.extension().is_some_and(|extension| extension == "rs"))
 }
 
 /// Returns the numbered lines of a file, excluding comments and tests.
-fn code_lines<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
+pub(crate) fn code_lines<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     let only_tests =
         path.file_name().unwrap() == "tests.rs" || path.components().any(|part| part.as_os_str() == "tests");
     // Test code is at the end of a file. It can include fixtures that other modules use.
@@ -74,7 +74,7 @@ fn code_lines<'a>(path: &Path, text: &'a str) -> impl Iterator<Item = (usize, &'
 }
 
 /// Returns the spans of `text` that are enclosed in backticks.
-fn backticked_words(text: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn backticked_words(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
@@ -253,11 +253,13 @@ fn production_code_has_no_explicit_panics() {
     findings.assert_empty();
 }
 
-/// Returns the operator documentation, keyed by path from the repository root.
+/// Returns all documents, keyed by path from the repository root.
 fn documents() -> BTreeMap<PathBuf, String> {
     let mut documents = files_under("docs", |path| path.extension().is_some_and(|extension| extension == "md"));
     documents.extend(files_under("deploy", |path| path.file_name().is_some_and(|name| name == "README.md")));
-    documents.insert("README.md".into(), read_source("README.md"));
+    for name in ["README.md", "CONTRIBUTING.md", "ARCHITECTURE.md", "client/README.md", "simulations/README.md"] {
+        documents.insert(name.into(), read_source(name));
+    }
     documents
 }
 

@@ -13,7 +13,7 @@
 #   $dry_run   set if nothing may be changed: for --dry-run, --check and --status
 #   $families  the families named with --family. A family is one package manager or tool.
 
-# Exit codes. docs/clients.md explains them.
+# Exit codes. docs/reference/setup-script.md explains them.
 EXIT_FAILED=1 EXIT_USAGE=2 EXIT_NO_NODE=3 EXIT_NOT_REVERTED=4 EXIT_WOULD_CHANGE=5
 
 # The supported families. Each later section of the script appends its own names and defines these functions:

@@ -86,7 +86,7 @@ finish() { # UNCHANGED CHANGED
   fi
 }
 
-# --- The result for --json. docs/clients.md describes the fields.
+# --- The result for --json. docs/reference/setup-script.md describes the fields.
 
 # Prints the result as one line of JSON.
 # Reads $is_changed, $failure, $alive, $nodes, $is_following and $binary.
