@@ -170,7 +170,7 @@ fn pages_list_the_options_exit_codes_and_tools_of_the_setup_script() {
         help.split_once("Exit codes:").unwrap().1.split_whitespace().filter(is_number).collect();
     assert_eq!(first_cells(&page, "").into_iter().filter(is_number).collect::<BTreeSet<_>>(), codes);
 
-    let tools = help.lines().find_map(|line| line.split_once("one of ")).unwrap().1;
+    let tools = help.lines().find_map(|line| line.split_once(", one of ")).unwrap().1;
     assert_eq!(first_cells(&read_page("tools.md"), "`"), tools.split(' ').collect());
 }
 
@@ -184,7 +184,7 @@ fn api_page_lists_exactly_the_paths_in_the_source() {
     };
     let mut in_source = BTreeSet::new();
     for (path, text) in ["node/src/server", "node/src/proxy"].into_iter().flat_map(rust_sources) {
-        in_source.extend(code_lines(&path, &text).flat_map(|(_, line)| line.split("\"/-/").skip(1)).map(endpoint));
+        in_source.extend(code_lines(&path, &text).flat_map(|(_, line)| line.split("/-/").skip(1)).map(endpoint));
     }
     let page = read_page("http-api.md");
     let documented = backticked_words(&page).filter_map(|words| words.split_once("/-/"));
