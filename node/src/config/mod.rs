@@ -45,7 +45,7 @@ section! {
         /// "systemctl edit imirror".
         cache_dir: PathBuf = unset like "/var/cache/imirror", FieldReader::dir;
         /// The maximum size of the cache, or a share of the file system such as "80%". The node always leaves 5% of the
-        /// file system free.
+        /// file system or 1GiB free, whichever is less. The default is limited to 80% of the file system.
         cache_size: CacheSize = "50GiB",
             |key| key.text(units::parse_cache_size, "a size such as \"50GiB\", or \"80%\" of the file system");
         /// The amount of memory used to cache small, frequently requested files.
