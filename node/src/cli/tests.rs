@@ -216,9 +216,9 @@ fn the_nodes_screen() {
     insta::assert_snapshot!(tables::format_nodes(&site), @r##"
 site b1946ac92492d234
 
-NODE           ADDRESS             STATE     OBJECTS  STORED    LOAD  RTT     ID
-lab1           192.0.2.1:3142      alive     4711     12.0 GiB  25 %  -       b1946ac92492d234
-a-longer-name  [2001:db8::7]:3142  draining  4711     12.0 GiB  25 %  0.4 ms  b1946ac92492d234
+NODE           ADDRESS             STATE     VERSION  ZONE  WEIGHT  INTERFACE  OBJECTS  STORED    LOAD  RTT     ID
+lab1           192.0.2.1:3142      alive     older    -     -       -          4711     12.0 GiB  25 %  -       b1946ac92492d234
+a-longer-name  [2001:db8::7]:3142  draining  older    -     -       -          4711     12.0 GiB  25 %  0.4 ms  b1946ac92492d234
 "##);
 }
 

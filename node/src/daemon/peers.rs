@@ -174,6 +174,7 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
         load: load(status.head.load),
         round_trip_ms: None,
         details: member_details(components, components.identity.node),
+        today: None,
         report: None,
     };
     let member = |member: &MemberStatus| {
@@ -192,6 +193,7 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
             id: member.node.to_string(),
             address: client_address(member),
             details: member_details(components, member.node),
+            today: None,
             state: state.into(),
             objects: head.map_or(0, |head| head.count).min(reported),
             bytes: head.map_or(0, |head| head.bytes),
@@ -200,7 +202,7 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
             report,
         }
     };
-    let nodes: Vec<Member> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
+    let mut nodes: Vec<Member> = std::iter::once(own).chain(status.members.iter().map(member)).collect();
     let (servers, clients_of_absent_nodes) = recorded_statistics(components, &nodes);
     // Read the totals last, so that the tables never add up to more than the totals.
     components.recorder.record_sample(components.clock.wall_time(), &components.telemetry.traffic());
@@ -210,10 +212,10 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
         (roster.down_nodes(now), roster.recently_missing(now))
     };
     let totals = components.recorder.counts_by_node();
-    let with_traffic = |(_, node): (NodeId, DownNode)| {
-        let today = totals.get(&node.id).filter(|totals| totals.is_for_day(history.midnight));
-        DownNode { today: today.map(|totals| totals.today).unwrap_or_default(), ..node }
-    };
+    let today_of = |id: &str| totals.get(id).filter(|it| it.is_for_day(history.midnight)).map(|it| it.today);
+    nodes.iter_mut().for_each(|node| node.today = today_of(&node.id));
+    let with_traffic =
+        |(_, node): (NodeId, DownNode)| DownNode { today: today_of(&node.id).unwrap_or_default(), ..node };
     let neighbours = components.site.neighbours().into_iter().map(|it| Neighbour { site: it.site, name: it.name });
     Site {
         id: components.identity.site.to_string(),

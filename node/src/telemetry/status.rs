@@ -95,6 +95,7 @@ impl Status {
                     load: 0.25,
                     round_trip_ms: None,
                     details: MemberDetails::default(),
+                    today: None,
                     report: None,
                 }],
                 history,
@@ -285,6 +286,9 @@ pub struct Member {
     pub round_trip_ms: Option<f64>,
     #[serde(flatten)]
     pub details: MemberDetails,
+    /// The member's last known traffic since midnight, which remains available if its report is late.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub today: Option<TrafficTotals>,
     /// The member's latest report, if it has sent one. It is `None` for the reporting node, whose data is in the
     /// top-level fields of `Status`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

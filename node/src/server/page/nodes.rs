@@ -33,11 +33,12 @@ impl<'a> ShownNode<'a> {
     fn all(view: &View<'a>) -> Vec<Self> {
         let status = view.status;
         let running = status.site.nodes.iter().map(|member| {
-            let (cache, today, downloads) = match &member.report {
-                _ if member.id == status.node.id => (Some(&status.cache), status.history.today, &status.downloads[..]),
-                Some(report) => (report.cache.as_ref(), report.history.today, &report.downloads[..]),
-                None => (None, TrafficTotals::default(), &[][..]),
+            let (cache, downloads) = match &member.report {
+                _ if member.id == status.node.id => (Some(&status.cache), &status.downloads[..]),
+                Some(report) => (report.cache.as_ref(), &report.downloads[..]),
+                None => (None, &[][..]),
             };
+            let today = member.today.unwrap_or_default();
             let description = match member.state.as_str() {
                 "alive" => "running",
                 "suspect" => "not responding",

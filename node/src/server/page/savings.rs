@@ -136,7 +136,7 @@ fn daily_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
     let highest = days.iter().map(|(_, day)| day.bytes_saved.saturating_add(day.bytes_from_upstream)).max();
     // Powers of two give round labels in binary units. The lowest scale is one of 4 MiB.
     let highest = highest.unwrap_or(0).clamp(4 << 20, 1 << 60);
-    let step = highest.div_ceil(5).next_power_of_two();
+    let step = highest.div_ceil(4).next_power_of_two();
     let steps = highest.div_ceil(step);
     let height_of = |bytes: u64| bytes as f64 / (steps * step) as f64 * CHART_HEIGHT;
     let width = days.len() * DAY_WIDTH;
