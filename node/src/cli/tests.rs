@@ -313,6 +313,7 @@ memory_size = "256MiB"                  # default
 [site]
 # token =                               # default: unset
 # token_file =                          # default: unset
+# zone =                                # default: unset
 mdns = true                             # default
 seeds = []                              # default
 

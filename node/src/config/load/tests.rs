@@ -102,6 +102,7 @@ memory_size = "256MiB"
 [site]
 token = "im1or3wk3tupeqhgzldojsxiidcpf2gk4zb33e5pn72"
 token_file = "/nowhere"
+zone = "annex"
 mdns = true
 seeds = ["10.0.0.12:3142"]
 [clients]
