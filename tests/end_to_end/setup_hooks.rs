@@ -13,7 +13,7 @@ use crate::setup_wrappers::APK;
 
 /// Variables that change how shells, Perl and the usual utilities work, or that the scripts use themselves.
 const UNUSUAL_VARIABLES: &str = "LC_ALL=xx_YY.UTF-8 LANG=xx_YY.UTF-8 PERL_UNICODE=SDA PERL5OPT=-Mmissing PERLIO=:crlf \
-    PERL5LIB=/perl POSIXLY_CORRECT=y IFS=/ CDPATH=/usr GREP_OPTIONS=-v HOME=/home/unusual HERE=/x RUN=/x node=x work=x \
+    PERL5LIB=/perl POSIXLY_CORRECT=y IFS=/ CDPATH=/usr GREP_OPTIONS=-v HOME=/home/user HERE=/x RUN=/x node=x work=x \
     program=x root=x line=x status=x has_chosen_node=yes 'settings=a\nb c=d'";
 
 /// A mirror with a repository for each package manager, a node, and a client that has been set up.
@@ -45,7 +45,7 @@ impl Lab {
             ("/etc/apk/repositories", format!("{url}\n")),
             ("/usr/sbin/apk", APK.into()),
             ("/perl/strict.pm", "die".into()),
-            ("/home/unusual/.wgetrc", "output_document = /dev/null\n".into()),
+            ("/home/user/.wgetrc", "output_document = /dev/null\n".into()),
         ]);
         std::fs::copy(trees[0].path().join("key.gpg"), client.path("/key.gpg")).unwrap();
         client.sh(&format!("chmod 755 /usr/sbin/apk; ln -sf {shell} /bin/sh"));
