@@ -26,7 +26,9 @@ const PLUGIN_FILES: [(&str, &str); 4] = [
     ("__pycache__", "This file prevents cached bytecode.\n"),
 ];
 
-/// Where pixi's installer puts it.
+/// Where the installers put conda and pixi. These copies are only read, for their default host. A false host in one of
+/// them would merely be cached too, with digests from that host.
+const CONDA_IN_HOMES: [&str; 2] = ["/root/*/bin/conda", "/home/*/*/bin/conda"];
 const PIXI_IN_HOMES: [&str; 2] = ["/root/.pixi/bin/pixi", "/home/*/.pixi/bin/pixi"];
 
 /// The limit on how much of the pixi binary is searched.
@@ -40,7 +42,7 @@ impl Tool for Conda {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "conda").is_empty() || !machine.glob("/home/*/.conda").is_empty()
+        !find_installations(machine, "conda").is_empty() || !find_in_homes(machine, CONDA_IN_HOMES).is_empty()
     }
 
     fn plan(&self, machine: &Machine) -> Result<Plan> {
@@ -49,9 +51,11 @@ impl Tool for Conda {
         let mut directories: Vec<_> = installations.iter().flat_map(|conda| site_packages(machine, conda)).collect();
         directories.sort_unstable();
         directories.dedup();
-        let directory = directories.first().context(
-            "no conda 23.9 or later is installed for the whole machine, and one in a home directory is not covered",
-        )?;
+        // A user's conda is never changed, but its owner can add the plugin, so that is installed anyway.
+        let in_homes =
+            find_in_homes(machine, CONDA_IN_HOMES).into_iter().flat_map(|conda| site_packages(machine, &conda));
+        let directory = directories.iter().cloned().chain(in_homes).next();
+        let directory = directory.context("this conda is too old for plugins; version 23.9 or later is needed")?;
         let constants = machine.read_lossy(&format!("{directory}/conda/base/constants.py"))?;
         let alias = constants.lines().find(|line| line.starts_with("DEFAULT_CHANNEL_ALIAS"));
         let host = alias.and_then(|line| line.split_once("https://")?.1.split(['"', '\'', '/']).next());
@@ -69,10 +73,12 @@ impl Tool for Conda {
             PUBLIC_CHANNELS.map(|name| format!("  - {{channel: \"https://{host}/{name}/*\", auth: imirror}}\n"));
         plan.write(CONDA_SETTINGS, &format!("channel_settings:\n{}", settings.concat()));
         record_installations(&mut plan, "conda", &installations);
-        add_probe(&mut plan, host);
+        if !directories.is_empty() {
+            add_probe(&mut plan, host);
+        }
         plan.notes.push(format!(
-            "A conda in a home directory is not covered. Its owner can add it by copying {directory}/imirror.pth to \
-             its site-packages directory."
+            "A conda in a home directory is not covered. Its owner can add it by writing the line {plugin_directory} \
+             to a file imirror.pth in its site-packages directory."
         ));
         Ok(plan)
     }
@@ -94,15 +100,14 @@ impl Tool for Pixi {
     }
 
     fn is_installed(&self, machine: &Machine) -> bool {
-        !find_installations(machine, "pixi").is_empty() || !pixi_in_homes(machine).is_empty()
+        !find_installations(machine, "pixi").is_empty() || !find_in_homes(machine, PIXI_IN_HOMES).is_empty()
     }
 
     fn plan(&self, machine: &Machine) -> Result<Plan> {
         check_login_proxies(machine)?;
         ensure!(!machine.is_foreign(PIXI_SETTINGS), "{PIXI_SETTINGS} has other settings");
         let installations = find_installations(machine, "pixi");
-        // A user's binary is only searched. A false host in it would merely be cached, with digests from that host.
-        let mut binaries = installations.iter().cloned().chain(pixi_in_homes(machine));
+        let mut binaries = installations.iter().cloned().chain(find_in_homes(machine, PIXI_IN_HOMES));
         let host = binaries.find_map(|path| read_pixi_host(machine, &path));
         let host = host.context("cannot read the host of pixi's default channels")?;
         let host = checked_host(&host)?;
@@ -119,8 +124,8 @@ impl Tool for Pixi {
     }
 }
 
-fn pixi_in_homes(machine: &Machine) -> Vec<String> {
-    PIXI_IN_HOMES.iter().flat_map(|pattern| machine.glob(pattern)).collect()
+fn find_in_homes(machine: &Machine, patterns: [&str; 2]) -> Vec<String> {
+    patterns.iter().flat_map(|pattern| machine.glob(pattern)).collect()
 }
 
 /// pixi has no command or file that shows its default host, so this searches the binary for `https://conda.NAME.org`.

@@ -44,6 +44,18 @@ fn conda_and_pixi_are_set_up_for_the_public_channels_only() {
 }
 
 #[test]
+fn conda_in_a_home_directory_is_not_changed_but_its_owner_can_add_the_plugin() {
+    let machine = TestMachine::with(&[]);
+    CONDA.iter().for_each(|(path, text)| machine.write(&path.replace("/opt/", "/home/user/"), text));
+    let report = machine.set_up(&[]);
+    assert_reported(&report, "conda", Kind::Note, "not covered");
+    assert!(
+        report.texts("conda", Kind::Cached).is_empty() && machine.has("/usr/local/lib/imirror/conda/imirror_conda.py")
+    );
+    assert!(!machine.has("/home/user/conda/lib/python3.12/site-packages/imirror.pth"));
+}
+
+#[test]
 fn huggingface_is_set_up_only_on_request_and_gets_its_own_port() {
     let machine = TestMachine::with(&[("/usr/local/bin/hf", "")]);
     assert_reported(&machine.set_up(&[]), "huggingface", Kind::Note, "has no fallback");
@@ -59,7 +71,7 @@ fn existing_choice_of_a_server_leaves_the_tool_alone() {
         ("go", (GO_DEFAULTS, "GOPROXY=direct\nGOSUMDB=off\n"), "GOPROXY=direct"),
         ("go", ("/etc/environment", "GOPROXY=https://example.org"), "sets GOPROXY"),
         ("pixi", ("/etc/pixi/config.toml", "[mirrors]\n"), "has other settings"),
-        ("conda", ("/home/user/.conda/environments.txt", ""), "home directory is not covered"),
+        ("conda", ("/opt/conda/bin/conda", ""), "too old"),
         ("huggingface", ("/etc/profile.d/hub.sh", "export HF_ENDPOINT=https://example.org"), "sets HF_ENDPOINT"),
         ("huggingface", ("/etc/environment", "http_proxy=http://example.org"), "no_proxy"),
     ] {
