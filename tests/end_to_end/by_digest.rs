@@ -70,7 +70,7 @@ fn claimed_url_never_becomes_a_name_of_the_content() {
     setting.origin.put("/planted", Page::new(planted.clone()));
     setting.origin.put(package, Page::new(genuine.clone()));
     setting.assert_delivers(0, &planted, "/planted");
-    setting.assert_delivers(0, &planted, package);
+    setting.nodes[0].wait_for(|| setting.get(0, &planted, package, &["Cache-Control: only-if-cached"]).body == planted);
     assert!(setting.nodes[0].get(&setting.origin.url(package)).body == genuine);
 }
 
