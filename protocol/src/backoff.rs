@@ -53,7 +53,7 @@ impl Backoffs {
         self.0.get(&upstream).map_or(Duration::ZERO, |until| until.since(now))
     }
 
-    /// Records a backoff period. Returns whether it is significantly longer than the current one.
+    /// Records a backoff period. Returns whether it ends significantly later than the upstream's current backoff.
     fn record(&mut self, now: Instant, upstream: Key, time: Duration) -> bool {
         self.0.retain(|_, until| *until > now);
         let is_news = time > self.remaining(now, upstream) + EXTENSION_MIN;

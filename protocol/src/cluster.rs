@@ -65,12 +65,12 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// A newly started node waits up to this long for its known peers before it downloads from upstream, because they may
 /// have the object.
 const STARTUP_GRACE: Duration = Duration::from_secs(1);
-/// Housekeeping that runs this late indicates that the node was suspended. Peers may have declared it dead, which it
-/// learns within `RESUME_GRACE`. Until then, it holds back lease requests.
+/// Housekeeping that runs this late indicates that the node was suspended. If peers have declared the node dead, it
+/// learns of that within `RESUME_GRACE`, and holds back its lease requests until then.
 const SUSPEND_THRESHOLD: Duration = Duration::from_millis(700);
 const RESUME_GRACE: Duration = Duration::from_millis(50);
 /// The maximum number of lease requests held back after a start or a suspension.
-const HELD_MAX: usize = 1024;
+const HELD_LEASE_REQUESTS_MAX: usize = 1024;
 /// The maximum number of package names for which requests are counted.
 const NAMES_MAX: usize = 8192;
 
@@ -144,7 +144,7 @@ pub struct Cluster {
     self_connections: SelfConnections,
     /// Counts how often peers have reported a higher incarnation of this node than its current one.
     usurped: DecayingCounter,
-    /// The remaining budget for sending member lists, in bytes.
+    /// The number of bytes of member lists that this node can still send under its rate limit.
     lists: usize,
 
     inventory: Inventory,
@@ -162,10 +162,11 @@ pub struct Cluster {
     health: PeerHealth,
 
     zones: Zones,
-    /// When to recompute the view of the zones, if anything has changed.
+    /// When to regroup the peers into zones, or `None` if nothing has changed.
     zones_due_at: Option<Instant>,
     zones_refreshed_at: Instant,
-    /// The report that the peers have received, and the earliest time for the next one.
+    /// The zone report that this node last sent to its peers. `zone_report_at` is the earliest time for the next
+    /// report.
     zone_report: ZoneReport,
     zone_report_at: Instant,
 
@@ -175,7 +176,7 @@ pub struct Cluster {
     /// The lease requests held back after a start or a suspension, until `starting_until` at the latest.
     held: Vec<(Key, Option<NodeId>, LeaseDetails)>,
     starting_until: Instant,
-    /// Whether this node has received a member list, or has found that its list matches a peer's.
+    /// Whether this node has received a member list, or has found that its own member list matches a peer's.
     introduced: bool,
     revalidations: Revalidations,
     purges: Purges,
@@ -422,7 +423,7 @@ impl Cluster {
 
     /// Sends the held lease requests to their coordinators, unless this node has not learned about the site yet.
     fn send_lease_requests(&mut self) {
-        if self.held.is_empty() || (self.is_starting() && self.held.len() < HELD_MAX) {
+        if self.held.is_empty() || (self.is_starting() && self.held.len() < HELD_LEASE_REQUESTS_MAX) {
             return;
         }
         for (key, broken, details) in core::mem::take(&mut self.held) {
@@ -460,7 +461,7 @@ impl Cluster {
         self.peers.expire(now);
         self.expire_members();
         self.expire_self_connections();
-        self.repeat_to_next_peers();
+        self.repeat_status_to_next_peers();
         self.place_copies();
         self.retry_offers();
     }

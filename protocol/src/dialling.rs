@@ -159,7 +159,8 @@ impl Dialler {
         }
     }
 
-    /// Drops stale addresses. Calling this occasionally is enough.
+    /// Drops the addresses that have not been reported for `STALE_AFTER`, except seeds and those of connected peers.
+    /// Calling this occasionally is enough.
     pub(crate) fn expire(&mut self, now: Instant, connected: impl Fn(NodeId) -> bool) {
         let stale = |candidate: &Candidate| {
             !candidate.seed && !candidate.peer.is_some_and(&connected) && now.since(candidate.heard) >= STALE_AFTER
@@ -212,7 +213,7 @@ impl Dialler {
         (!wait.is_zero()).then(|| now + wait)
     }
 
-    /// Returns when `due` should be called again.
+    /// Returns when `due_addresses` should be called again.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let due = self.due.next().filter(|_| self.open.len() < OPEN_MAX);
         self.open.values().copied().chain(due).min()
@@ -227,8 +228,8 @@ impl Dialler {
         }
     }
 
-    /// Replaces or removes the record of an address. All changes must use this function, which keeps the derived tables
-    /// consistent.
+    /// Replaces the entry for `address` in `candidates`, or removes it if `candidate` is `None`. All changes must use
+    /// this function, which keeps the derived tables consistent.
     fn put(&mut self, address: SocketAddr, candidate: Option<Candidate>) {
         let before = match candidate {
             Some(candidate) => self.candidates.insert(address, candidate),

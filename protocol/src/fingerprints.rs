@@ -28,7 +28,7 @@ pub struct Geometry {
     pub buckets: u16,
 }
 
-/// A part of a table: the unit of transfer, audit and repair.
+/// A part of a fingerprint table. Tables are transferred, compared by checksum and repaired one page at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// The number of remainders in each bucket.
@@ -107,7 +107,7 @@ impl FingerprintTable {
         removed
     }
 
-    /// Replaces the page at `index` with one received from the peer. Returns false if `index` is out of range.
+    /// Replaces the page at `index` with a page received from the peer. Returns false if `index` is out of range.
     pub fn replace(&mut self, index: usize, page: Page) -> bool {
         let Some(place) = self.pages.get_mut(index) else {
             return false;

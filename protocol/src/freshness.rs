@@ -59,7 +59,7 @@ impl Revalidations {
         }
     }
 
-    /// Times out the queries that are pending at a disconnected peer.
+    /// Makes the freshness queries that were sent to `peer` time out at once, because `peer` has disconnected.
     pub(crate) fn disconnected(&mut self, now: Instant, peer: NodeId) {
         self.pending.values_mut().filter(|(coordinator, _)| *coordinator == peer).for_each(|(_, until)| *until = now);
     }
@@ -146,7 +146,7 @@ impl Revalidations {
         self.pending.values().map(|(_, until)| *until).min()
     }
 
-    /// Falls back to upstream for the queries that have timed out.
+    /// Makes this node revalidate with upstream itself for each freshness query that has timed out.
     pub(crate) fn advance(&mut self, now: Instant, out: &mut Outbox) {
         let late: Vec<Key> = self.pending.iter().filter(|(_, (_, until))| *until <= now).map(|(key, _)| *key).collect();
         for key in late {

@@ -29,8 +29,8 @@ pub(crate) struct Heads {
 }
 
 impl Heads {
-    /// Records `head` and returns whether it is newer than the known one. An update is gossiped for a number of rounds
-    /// that suits a site of `members` nodes.
+    /// Records `head` and returns whether it is newer than the last known `Head` of the same node. An update is
+    /// gossiped for a number of rounds that suits a site of `members` nodes.
     ///
     /// The first `Head` of a node is not gossiped. The node sends it directly to every peer, and at a cold start there
     /// would be one such update for every pair of nodes.
@@ -54,7 +54,7 @@ impl Heads {
         self.newest.get(&node)
     }
 
-    /// Drops the `Head` of a node that is gone. The node sends a new one if it returns.
+    /// Drops the `Head` of a node that is gone. If the node returns, it sends a new `Head`.
     pub(crate) fn remove(&mut self, node: NodeId) {
         self.newest.remove(&node);
         self.rumours.remove(&node);

@@ -72,7 +72,7 @@ const BAN_DURATION: Duration = Duration::from_secs(600);
 const FAST_FIRST_BYTE: Duration = Duration::from_millis(10);
 /// Latency measurements expire after this time, so that a slow peer is tried again.
 const LATENCY_TTL: Duration = Duration::from_secs(30);
-/// The maximum number of sources in a plan.
+/// The maximum number of peers that are ranked as sources for one download.
 const SOURCES_MAX: usize = 8;
 
 /// The recent performance of all peers.
@@ -121,7 +121,7 @@ impl PeerHealth {
                 let smooth = stats.first_byte(now).map_or(first, |before| (before * 7 + first) / 8);
                 stats.first_byte = Some((smooth, now));
             }
-            // The penalty is small because fingerprints occasionally give false positives.
+            // The penalty is small because the local copy of a peer's inventory occasionally gives false positives.
             RequestOutcome::NotHere => stats.penalty.add(now, REQUEST_WEIGHT / 4),
             RequestOutcome::Busy => stats.busy_until = now + Duration::from_secs(1),
             RequestOutcome::Stalled | RequestOutcome::Broken => stats.penalty.add(now, 8 * REQUEST_WEIGHT),
@@ -149,8 +149,8 @@ impl PeerHealth {
         self.peers.get(&peer).is_some_and(|stats| stats.banned_until > now)
     }
 
-    /// Returns a sort key; smaller is better. Heavily penalised peers come last, and the others are ordered by expected
-    /// response time. The tie-breaker depends on this node and `key`.
+    /// Returns the sort key of `peer` as a download source; smaller is better. Heavily penalised peers come last, and
+    /// the others are ordered by expected response time. The tie-breaker depends on this node and `key`.
     pub(crate) fn rank(&self, now: Instant, peer: NodeId, load: u8, key: Key) -> (bool, u32, u64) {
         let stats = self.peers.get(&peer);
         let doubtful = stats.is_some_and(|stats| stats.penalty.amount(now) > PENALTY_THRESHOLD);
@@ -198,7 +198,7 @@ impl PeerStats {
     }
 }
 
-/// Returns the latency penalty, counted in open requests: one for each doubling of the time to first byte.
+/// Returns the penalty for a peer's latency. Each doubling of the time to first byte counts like one open request.
 fn latency_penalty(first_byte: Duration) -> u32 {
     let times = first_byte.as_micros() / FAST_FIRST_BYTE.as_micros();
     times.checked_ilog2().map_or(0, |doublings| doublings + 1)
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_peer_gets_less_and_is_tried_again() {
+    fn slow_peer_gets_fewer_requests_and_is_tried_again() {
         let mut shop = Simulation::new([millis(8), millis(8), millis(8), millis(80)]);
         shop.run(Duration::ZERO, MINUTE, millis(2));
         let [quick, .., slow] = shop.shares;

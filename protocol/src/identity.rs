@@ -42,7 +42,7 @@ impl NodeId {
     }
 
     /// Returns whether the connection dialled by `self` is kept when `self` and `peer` dial each other at the same
-    /// time. Both sides keep the connection dialled by the lower ID.
+    /// time. Both nodes keep the connection dialled by the node with the lower ID.
     pub fn keeps_own_dial(self, peer: Self) -> bool {
         self < peer
     }
@@ -70,8 +70,8 @@ impl Key {
 /// Identifies one run of a node. It increases at every start and whenever the site wrongly declares the node dead, and
 /// is always less than 2^48.
 ///
-/// The driver initialises it with the wall-clock time in milliseconds. If the clock has gone back, peers report the
-/// higher incarnation that they know, and the node moves past it.
+/// The driver initialises the incarnation with the wall-clock time in milliseconds. If the clock has gone back, peers
+/// report the higher incarnation that they know, and the node switches to a still higher incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 

@@ -1,8 +1,8 @@
 //! This node's inventory of cached keys, with a change log that peers can follow.
 //!
-//! Every change has a sequence number, and a peer requests the changes after the last one that it has. If the log no
-//! longer reaches back that far, the peer requests pages of fingerprints instead. An epoch identifies one instance of
-//! the log, which begins empty and is filled when the node starts.
+//! Every change has a sequence number, and a peer requests the changes after the last change that it has received. If
+//! the log no longer reaches back that far, the peer requests pages of fingerprints instead. An epoch identifies one
+//! instance of the log, which begins empty and is filled when the node starts.
 
 use alloc::collections::{BTreeSet, VecDeque};
 
@@ -92,8 +92,8 @@ impl Inventory {
         Delta { epoch: self.epoch, after, changes, last: self.sequence }
     }
 
-    /// Returns one page in the shape that the peer requested, or `None` if the page does not exist or would not fit in
-    /// a message.
+    /// Returns page `index` of this inventory as a fingerprint table with the dimensions `shape`, or `None` if the page
+    /// does not exist or would not fit in a message.
     pub(crate) fn page(&self, shape: TableShape, index: u16) -> Option<PageResponse> {
         let geometry = Geometry::from(shape);
         if !geometry.is_valid() || usize::from(index) >= geometry.page_count() {

@@ -1,13 +1,14 @@
 //! Download leases, which ensure that only one node downloads an object from upstream while the others read from peers.
 //!
 //! The coordinator of a key grants one lease and assigns every other requester a source in the [`RelayTree`] rooted at
-//! the lease holder. The holder renews its lease with both the coordinator and the deputy, so the deputy knows about
-//! the download if the coordinator dies. If a node's source fails, the node repeats its request and names that source.
+//! the lease holder. The holder renews its lease with both the coordinator and the deputy (the node that is next in
+//! line as coordinator), so the deputy knows about the download if the coordinator dies. If a node's source fails, the
+//! node repeats its request and names that source.
 //!
 //! If the coordinator does not respond, the request goes to the deputy. If the deputy does not respond either, the node
 //! falls back to upstream, so a broken site never breaks a download.
 //!
-//! A node runs one instance of [`Leases`] for each [`Scope`]. They differ only in their coordinators.
+//! A node runs one instance of [`Leases`] for each [`Scope`]. The instances differ only in their coordinators.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -46,7 +47,7 @@ const FINISHED_RETENTION: Duration = Duration::from_secs(10);
 /// granted without being tracked.
 const DOWNLOADS_MAX: usize = 16 * 1024;
 
-/// The context for lease and freshness decisions.
+/// The time and the state of the site that lease and freshness decisions depend on.
 pub(crate) struct LeaseContext<'a> {
     pub(crate) now: Instant,
     pub(crate) own: NodeId,
@@ -62,7 +63,7 @@ pub(crate) struct Leases {
     pending: BTreeMap<Key, PendingLeaseRequest>,
     /// The leases held, each with the time at which its download last made progress.
     leases: BTreeMap<Key, Instant>,
-    /// The key of the URL that is leased together with the key of a digest.
+    /// Maps the key of a digest to the key of the URL that is leased together with it.
     aliases: BTreeMap<Key, Key>,
     renew_at: Instant,
     downloads: BTreeMap<Key, LeasedDownload>,
@@ -85,13 +86,14 @@ struct LeasedDownload {
     tree: RelayTree,
     /// Whether the node at the root of the tree has the complete object.
     is_complete: bool,
-    /// Whether the node at the root has only requested the content by its digest, and may itself be following a node.
+    /// Whether the node at the root of the tree has only requested a lease for the content's digest so far, and may end
+    /// up reading from another node.
     is_provisional: bool,
     until: Instant,
 }
 
 impl LeaseContext<'_> {
-    /// Returns the deadline for a response from `peer` that takes at most `timeout` on a LAN.
+    /// Returns the deadline for a response from `peer`: `timeout` from now, or later if the link to `peer` is slow.
     pub(crate) fn deadline_for(&self, peer: NodeId, timeout: Duration) -> Instant {
         self.now + timeout.max(self.response_times.of(peer))
     }
@@ -264,7 +266,7 @@ impl Leases {
         self.renew_at = self.renew_at.min(now);
     }
 
-    /// Releases the leases of a member that is gone and removes it from all download trees.
+    /// Releases the leases of a member that is gone, and removes the member from all relay trees.
     pub(crate) fn member_gone(&mut self, node: NodeId) {
         self.downloads.retain(|_, download| download.tree.fetcher() != node);
         self.downloads.values_mut().for_each(|download| download.tree.remove(node));
@@ -290,7 +292,8 @@ impl Leases {
         }
     }
 
-    /// Drops expired state. Calling this once per second is enough.
+    /// Drops the expired leases, and stops skipping coordinators whose `SKIP_PERIOD` is over. Calling this once per
+    /// second is enough.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.downloads.retain(|_, download| now < download.until);
         self.silent_until.retain(|_, until| now < *until);
@@ -340,8 +343,8 @@ impl Leases {
     ) {
         match (verdict, holder) {
             (LeaseVerdict::Follow(peer), _) if peer != context.own => out.push(Output::Follow { key, peer }),
-            // The coordinator does not know about the holder yet. It will direct other nodes here, and this node relays
-            // the data as it arrives.
+            // The coordinator does not know yet that `peer` has the object. The coordinator will direct other nodes to
+            // this node, which relays the data as it arrives.
             (_, Some(peer)) => out.push(Output::Follow { key, peer }),
             _ => {
                 self.lease(context, key, out);

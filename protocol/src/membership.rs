@@ -33,7 +33,7 @@ const IDENTITIES_MAX: usize = 32;
 const KNOWN_MAX: usize = 4096;
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 const SUSPICION_TIMEOUT: Duration = Duration::from_millis(1100);
-/// A suspicion lasts for at least this many response times of the suspect.
+/// A suspected member gets at least this many times its response time before it is declared dead.
 const SUSPICION_RESPONSES: u32 = 4;
 /// A timer that fires this late indicates that this node was suspended.
 const SUSPEND_THRESHOLD: Duration = Duration::from_millis(700);
@@ -93,7 +93,7 @@ struct FocaRuntime {
     timers: BTreeMap<(Instant, u64), Timer<Contact>>,
     next_timer: u64,
     noted: Vec<FocaEvent>,
-    finding_out: bool,
+    is_detecting_failure: bool,
     response_times: ResponseTimes,
     /// The response time of the member that is being probed.
     probe_time: Duration,
@@ -102,7 +102,7 @@ struct FocaRuntime {
 
 impl FocaRuntime {
     /// Returns how long `node` must stay silent under suspicion before it is declared dead.
-    fn suspicion_of(&self, node: NodeId) -> Duration {
+    fn suspicion_timeout_of(&self, node: NodeId) -> Duration {
         SUSPICION_TIMEOUT.max(self.response_times.of(node) * SUSPICION_RESPONSES)
     }
 
@@ -188,12 +188,13 @@ impl Membership {
         &mut self.runtime.response_times
     }
 
-    /// Records that a message from `peer` has arrived, which ends any suspicion.
+    /// Records that a message from `peer` has arrived, so that `peer` is no longer suspected of being down.
     pub(crate) fn heard(&mut self, peer: NodeId) {
         self.runtime.suspects.remove(peer);
     }
 
-    /// Records that the connection to `peer` has closed. A report of its death can then no longer be checked.
+    /// Records that the connection to `peer` has closed. A pending report that `peer` is dead can no longer be checked,
+    /// and is accepted.
     pub(crate) fn connection_closed(&mut self, now: Instant, peer: NodeId) {
         self.stop_announcing(peer);
         self.runtime.response_times.forget(peer);
@@ -205,7 +206,7 @@ impl Membership {
     pub(crate) fn check_reported_death(&mut self, now: Instant, contact: Contact) -> bool {
         let is_live = self.live.get(&contact.node) == Some(&contact);
         if is_live {
-            self.runtime.suspects.insert(now, contact, Some(now + self.runtime.suspicion_of(contact.node)));
+            self.runtime.suspects.insert(now, contact, Some(now + self.runtime.suspicion_timeout_of(contact.node)));
         }
         is_live
     }
@@ -222,7 +223,7 @@ impl Membership {
         let mut news = Vec::new();
         for view in views {
             let node = view.contact.node;
-            // Skip known entries. They make up most of a list, and foca does a linear search for each entry.
+            // Skip known entries. They make up most of a member list, and foca does a linear search for each entry.
             let alive = view.state == MemberState::Alive && view.refutations == 0;
             let is_known = self.live.get(&node).is_some_and(|live| live.incarnation == view.contact.incarnation);
             if alive && is_known {
@@ -318,7 +319,7 @@ impl Membership {
         }
         while let Some(action) = self.runtime.suspects.poll(now) {
             let _ = match action {
-                // Every version responds to an announcement, and foca has no other way to ping a chosen member.
+                // Every imirror version responds to an announcement, and foca has no other way to ping a chosen member.
                 SuspectAction::Ping(contact) => self.foca.announce(contact, &mut self.runtime),
                 SuspectAction::DeclareDown(contact) => {
                     self.foca.apply_many(core::iter::once(foca::Member::down(contact)), false, &mut self.runtime)
@@ -332,17 +333,17 @@ impl Membership {
         if let Timer::ChangeSuspectToDown { member_id: Contact { node, .. }, .. } = timer {
             let Some(since) = self.runtime.suspects.silent_since(node) else { return };
             let since = if late > SUSPEND_THRESHOLD { self.runtime.now } else { since };
-            let due = since + self.runtime.suspicion_of(node);
+            let due = since + self.runtime.suspicion_timeout_of(node);
             if self.runtime.now < due {
                 return self.runtime.set_timer(timer, due);
             }
             self.runtime.suspects.remove(node);
-            self.runtime.finding_out = true;
+            self.runtime.is_detecting_failure = true;
         }
         // The only possible error is an incomplete probe after a suspension, and foca has already started the next
         // probe.
         let _ = self.foca.handle_timer(timer, &mut self.runtime);
-        self.runtime.finding_out = false;
+        self.runtime.is_detecting_failure = false;
     }
 
     /// Updates `live` from foca's notifications and returns the resulting events.
@@ -360,11 +361,11 @@ impl Membership {
                 FocaEvent::Event(MembershipEvent::Up(Contact { node, .. }) | MembershipEvent::Down(node, _))
                     if node == own => {}
                 FocaEvent::Event(event) => {
-                    self.keep_up(&event);
+                    self.update_live_members(&event);
                     events.push(event);
                 }
-                // Only a live member needs events here. If a dead node comes alive, foca follows with an `Up`; if a
-                // live node's new incarnation is dead, it follows with a `Down`.
+                // Only a live member needs events here. If a dead node comes alive, foca sends an `Up` next; if a live
+                // node's new incarnation is dead, foca sends a `Down` next.
                 FocaEvent::Renamed(new) if self.live.contains_key(&new.node) && new.node != own => {
                     // A node that rejoins moves to the next incarnation, whereas a restart skips many.
                     let has_restarted =
@@ -374,7 +375,7 @@ impl Membership {
                         .into_iter()
                         .chain([MembershipEvent::Up(new)])
                     {
-                        self.keep_up(&event);
+                        self.update_live_members(&event);
                         events.push(event);
                     }
                 }
@@ -384,7 +385,7 @@ impl Membership {
         events
     }
 
-    fn keep_up(&mut self, event: &MembershipEvent) {
+    fn update_live_members(&mut self, event: &MembershipEvent) {
         let old = match event {
             MembershipEvent::Up(contact) => {
                 self.stop_announcing(contact.node);
@@ -424,7 +425,8 @@ fn checksum_term(contact: &Contact) -> u64 {
 }
 
 impl PartialEq for Contact {
-    /// Ignores the address, because an incarnation is the same whether or not its address is known.
+    /// Compares the node IDs and incarnations but not the addresses, because an incarnation is the same whether or not
+    /// its address is known.
     fn eq(&self, other: &Self) -> bool {
         (self.node, self.incarnation) == (other.node, other.incarnation)
     }
@@ -452,7 +454,7 @@ impl foca::Runtime<Contact> for FocaRuntime {
     fn notify(&mut self, notification: Notification<'_, Contact>) {
         let event = match notification {
             Notification::MemberUp(contact) => MembershipEvent::Up(*contact),
-            Notification::MemberDown(contact) => MembershipEvent::Down(contact.node, self.finding_out),
+            Notification::MemberDown(contact) => MembershipEvent::Down(contact.node, self.is_detecting_failure),
             Notification::Rename(_, new) => return self.noted.push(FocaEvent::Renamed(*new)),
             Notification::Rejoin(own) => MembershipEvent::Rejoined(own.incarnation),
             Notification::Active | Notification::Idle | Notification::Defunct => return,
@@ -476,7 +478,7 @@ impl foca::Runtime<Contact> for FocaRuntime {
             Timer::ProbeRandomMember(_) => core::mem::take(&mut self.probe_time),
             Timer::ChangeSuspectToDown { member_id, .. } => {
                 self.suspects.insert(self.now, *member_id, None);
-                self.suspicion_of(member_id.node)
+                self.suspicion_timeout_of(member_id.node)
             }
             _ => Duration::ZERO,
         };

@@ -37,7 +37,7 @@ pub struct Hello {
     /// The receiver's highest incarnation known to the sender, or zero. This lets the receiver detect that its wall
     /// clock has gone back.
     pub yours: Incarnation,
-    /// A checksum of the sender's member list. If the receiver's checksum is equal, no list needs to be sent.
+    /// A checksum of the sender's member list. If the receiver's checksum is equal, no member list needs to be sent.
     pub members: u64,
     /// The sender's display name in UTF-8. Older senders omit this field.
     pub name: Appended<BoundedBytes<NODE_NAME_MAX>>,
@@ -138,9 +138,9 @@ pub struct PageResponse {
     pub shape: TableShape,
     /// The index of the page.
     pub index: u16,
-    /// See [`crate::fingerprints::Page::from_parts`].
+    /// The number of fingerprints in each bucket of the page. See [`crate::fingerprints::Page::from_parts`].
     pub counts: BoundedBytes<{ Geometry::BUCKETS_MAX as usize }>,
-    /// See [`crate::fingerprints::Page::from_parts`].
+    /// The page's 16-bit fingerprints. See [`crate::fingerprints::Page::from_parts`].
     pub remainders: BoundedBytes<REMAINDERS_MAX>,
     /// The checksum of the page.
     pub sum: u64,
@@ -275,13 +275,13 @@ pub struct TopRequests {
     pub names: BoundedVec<NameDemand, TOPS_MAX>,
 }
 
-/// A node's zone and capacity. It is sent after the `Hello` and whenever it changes. A node that has not sent one does
-/// not support zones, and receives no other message about them.
+/// A node's zone and capacity. The report is sent after the `Hello` and whenever it changes. A node that has not sent a
+/// zone report does not support zones, and receives no other message about zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZoneReport {
     /// The name of the sender's zone.
     pub zone: Label,
-    /// Whether the name is configured on the sender.
+    /// Whether the zone's name is set in the sender's configuration.
     pub is_configured: bool,
     /// Whether the sender's zone downloads through another zone.
     pub has_parent: bool,
@@ -307,7 +307,7 @@ pub enum Measurement {
     },
 }
 
-/// The nodes for which a download lease is exclusive.
+/// Whether a download lease is exclusive in the whole site or in one zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
     /// All nodes.
@@ -327,9 +327,9 @@ pub const MEMBERS_MAX: usize = 400;
 pub const MEMBERS_SENT: usize = 256;
 /// The maximum number of `Head` entries in one datagram.
 pub const HEADS_MAX: usize = 20;
-/// The maximum number of changes in one delta.
+/// The maximum number of inventory changes in one `Delta`.
 pub const CHANGES_MAX: usize = 4096;
-/// The maximum size of the remainders in one page, in bytes.
+/// The maximum size of the fingerprints in one page of an inventory, in bytes.
 pub const REMAINDERS_MAX: usize = 56 * 1024;
 /// The maximum number of keys in one lease renewal.
 pub const KEYS_MAX: usize = 256;
@@ -406,7 +406,8 @@ pub enum Message {
     BackOff(Key, u32),
     /// The sender's zone and capacity.
     Zone(ZoneReport),
-    /// Shares a measurement of the link to the given node with a neighbour that uses the same link.
+    /// Shares a measurement of the link to the given node with another node of the sender's zone that uses the same
+    /// link.
     Measured(NodeId, Measurement),
     /// Like `LeaseRequest`, for the zone's lease.
     ZoneLeaseRequest(Key, Option<NodeId>),
@@ -416,8 +417,8 @@ pub enum Message {
     ZoneRenew(BoundedVec<Key, KEYS_MAX>),
     /// Like `Ended`, for the zone's lease.
     ZoneEnded(Key, bool),
-    /// Tells the coordinator of the second key, a URL, that the sender is requesting a lease for the same content under
-    /// the first key, a digest.
+    /// Tells the coordinator of a URL that the sender is requesting a lease for the same content by its digest. The
+    /// first key is that of the digest, and the second is that of the URL.
     AliasRequest(Scope, Key, Key),
     /// The response to `AliasRequest`: the key of the digest, and the node that is downloading the URL, if any.
     AliasVerdict(Key, Option<NodeId>),

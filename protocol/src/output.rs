@@ -79,7 +79,7 @@ pub enum Output {
     Routed {
         /// The key of the lease.
         key: Key,
-        /// The source, and the reason for choosing it.
+        /// Where to get the object, and the reason for that choice.
         route: Route,
     },
     /// Download [`crate::PROBE_BYTES`] bytes from this peer, and report [`crate::Input::Probed`].

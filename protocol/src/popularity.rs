@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_remembered_for_months() {
+    fn package_name_counts_are_remembered_for_months() {
         let mut popularity = Popularity::new(100, NAME_HALF_LIFE);
         popularity.add(seconds(0), "vlc", 4 * REQUEST_WEIGHT);
         assert_eq!(popularity.amount(seconds(30 * 24 * 3600), &"vlc"), 2 * REQUEST_WEIGHT);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn full_table_of_equal_counters_drops_only_some() {
+    fn full_table_of_equal_counters_drops_only_some_keys() {
         let mut popularity = Popularity::new(100, HALF_LIFE);
         for key in 0..1000u32 {
             popularity.add(seconds(1), key, REQUEST_WEIGHT);

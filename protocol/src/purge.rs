@@ -97,8 +97,8 @@ impl Purges {
         out.push(Output::Purge { id, target, cause, age });
     }
 
-    /// Records that this node has applied a purge, and reports the number of removed objects if a peer is waiting for
-    /// it.
+    /// Records that this node has applied a purge, and sends the number of removed objects to the peer that is waiting
+    /// for the result, if any.
     pub(crate) fn report_applied(&mut self, id: u64, objects: u64, out: &mut Outbox) {
         if let Some(Some(requester)) = self.applying.remove(&id) {
             out.send(requester, Message::Purged(id, objects));
@@ -172,7 +172,7 @@ impl Purges {
         }
     }
 
-    /// Remembers a purge, replacing any earlier one with the same target and cause.
+    /// Remembers a purge, replacing any earlier purge with the same target and cause.
     fn remember(&mut self, order: PurgeOrder) {
         self.orders.retain(|known| (&known.target, known.cause) != (&order.target, order.cause));
         let is_below = |order: &PurgeOrder| matches!(order.target, PurgeTarget::Below(_));

@@ -1,8 +1,8 @@
-//! Local copies of the peers' inventories. Each copy, called a mirror here, is a fingerprint table that is updated by
-//! pulling from the peer that owns the inventory.
+//! Local copies of the peers' inventories. Each copy, called a replica, is a fingerprint table that is updated by
+//! pulling changes from the peer that owns the inventory.
 //!
-//! A mirror is only a hint; the owner's response to an object request is authoritative. At most one inventory request
-//! is open per peer, and only a few in total. After a peer restarts, its old table stays in use until the new one is
+//! A replica is only a hint; the owner's response to an object request is authoritative. At most one inventory request
+//! is open per peer, and only a few in total. After a peer restarts, its old table stays in use until the new table is
 //! complete.
 
 use alloc::collections::BTreeMap;
@@ -21,13 +21,14 @@ use crate::time::Instant;
 
 /// An inventory request is repeated if there is no response within this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The minimum interval between pulls from one peer, so that the changes of a busy peer arrive in batches.
+/// The minimum interval between requests for one peer's inventory changes, so that the changes of a busy peer arrive in
+/// batches.
 const PULL_INTERVAL: Duration = Duration::from_millis(100);
 /// The retry delay for a table that did not fit within the memory limit.
 const MEMORY_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent inventory requests.
 const OPEN_MAX: usize = 8;
-/// The interval at which a mirror's page checksums are compared with the owner's.
+/// The interval at which the page checksums of an inventory's replica are compared with those of the original.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The inventories of all peers.
@@ -95,14 +96,14 @@ impl InventoryReplicas {
         self.schedule(peer);
     }
 
-    /// Drops the mirror of a peer that is gone.
+    /// Drops the replica of a peer's inventory, because the peer is gone.
     pub(crate) fn remove_peer(&mut self, peer: NodeId) {
         self.replicas.remove(&peer);
         self.open.remove(&peer);
         self.schedule(peer);
     }
 
-    /// Resumes requests to a peer that has become reachable.
+    /// Resumes inventory requests to a peer that has become reachable.
     pub(crate) fn reachable(&mut self, peer: NodeId) {
         self.schedule(peer);
     }
@@ -123,7 +124,7 @@ impl InventoryReplicas {
         self.replicas.iter().filter(move |(_, mirror)| mirror.table.contains(short)).map(|(peer, _)| *peer)
     }
 
-    /// Returns whether the mirror of `peer` is up to date with its newest `Head`.
+    /// Returns whether the replica of the inventory of `peer` is up to date with that peer's newest `Head`.
     pub(crate) fn is_current(&self, peer: NodeId) -> bool {
         self.replicas.get(&peer).is_some_and(|mirror| mirror.next_request().is_none())
     }
@@ -211,7 +212,8 @@ impl InventoryReplicas {
         });
     }
 
-    /// Calls `take` on the peer's mirror if the response matches the open request. Unsolicited responses are ignored.
+    /// Calls `take` on the replica of the peer's inventory if the response matches the open request. Unsolicited
+    /// responses are ignored.
     fn handle_response(
         &mut self,
         now: Instant,
@@ -245,7 +247,7 @@ impl Replica {
         }
     }
 
-    /// Returns the next request needed to bring the mirror up to date, if any.
+    /// Returns the next request needed to bring the replica up to date, if any.
     fn next_request(&self) -> Option<InventoryRequest> {
         let (epoch, sequence, _) = self.head;
         if let Some(fresh) = &self.fresh {
@@ -297,12 +299,13 @@ impl Replica {
         }
     }
 
-    /// Applies a delta. Returns false if it contradicts the table, which is then fetched again from scratch.
+    /// Applies a delta. Returns false if the delta contradicts the table. The table is then fetched again from scratch.
     fn apply_delta_response(&mut self, delta: &Delta) -> bool {
         if delta.epoch != self.epoch || delta.after != self.sequence {
             self.behind(delta.epoch, delta.last);
         } else if delta.changes.is_empty() && delta.last != self.sequence {
-            // The owner's log no longer reaches back this far. Resetting the epoch makes the mirror start again.
+            // The owner's log no longer reaches back this far. Resetting the epoch causes the whole table to be fetched
+            // again.
             self.behind(delta.epoch, delta.last);
             self.epoch = Incarnation::default();
         } else if !self.apply(delta) {
@@ -377,8 +380,8 @@ impl Replica {
         }
     }
 
-    /// Activates a complete table. It takes the sequence number of its oldest page, and `repaired` records the pages
-    /// that are newer.
+    /// Replaces the current table with `fresh`, whose pages have all arrived. The replica takes the sequence number of
+    /// the oldest page, and `repaired` records the pages that are newer.
     fn complete(&mut self, fresh: PendingTable) {
         let oldest = fresh.sequences.iter().copied().min().unwrap_or(0);
         self.repaired =

@@ -14,21 +14,22 @@ use crate::wire::BoundedVec;
 
 /// Maximum number of keys whose demand a node tracks or reports.
 const KEYS_MAX: usize = 8192;
-/// Reports are sent this often.
+/// The interval at which a node reports its request counts to the coordinators.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// The demand that triggers a second copy. Twenty requests spread over a minute decay to about fourteen, which exceeds
-/// it.
+/// The decayed request count at which an object gets a second copy. Twenty requests spread over a minute decay to about
+/// fourteen, which is above this threshold.
 const SECOND_COPY_DEMAND: u32 = 12 * REQUEST_WEIGHT;
-/// Each further copy requires this many times the demand of the previous one.
+/// Each further copy of an object requires this many times as many requests as the previous copy.
 const STEP: u32 = 10;
-/// A copy that has not been made within this time can be assigned again.
+/// If a node has not made a requested copy within this time, the coordinator can request the copy again.
 const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for a new copy to appear in its holder's inventory.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// After a node refuses a copy, the coordinator waits this long before it requests the same copy from that node again.
 /// The pause doubles with each further refusal.
 const PAUSE_MIN: Duration = Duration::from_secs(10);
-/// Upper limit of the pause. A refusal is also remembered for this long after its pause has ended.
+/// The upper limit of the pause after a refused copy. A refusal is also remembered for this long after its pause has
+/// ended.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of outstanding copy requests per coordinator.
 const OPEN_MAX: usize = 8;
@@ -43,14 +44,15 @@ pub(crate) struct Replication {
     local: Popularity<Key>,
     /// The local demand since the last report, by key.
     unreported: BTreeMap<Key, u32>,
-    /// The coordinator that last received a report for each key. A different coordinator gets the total demand instead
-    /// of the increment.
+    /// The coordinator that last received a demand report for each key. If the key's coordinator changes, the new
+    /// coordinator gets the total demand instead of the increment.
     told: BTreeMap<Key, NodeId>,
     report_at: Instant,
     demand: Popularity<Key>,
     /// Outstanding copy requests, with the receiving node and the expiry time.
     open: BTreeMap<Key, (NodeId, Instant)>,
-    /// Recent refusals. The map is bounded because at most `OPEN_MAX` copies are requested per second.
+    /// The copy requests that nodes have recently refused. The map is bounded because at most `OPEN_MAX` copies are
+    /// requested per second.
     refusals: BTreeMap<(Key, NodeId), Refusal>,
 }
 
@@ -224,8 +226,8 @@ impl Replication {
     }
 }
 
-/// Returns the receiver and the source for a new copy if there are fewer than `wanted`. The receiver has the
-/// most free space, and the source has the lowest load.
+/// Returns the receiver and the source for a new copy of an object that has fewer than `wanted` copies. The receiver
+/// has the most free space, and the source has the lowest load.
 pub(crate) fn choose_copy_route(places: &[CopyTarget], wanted: usize) -> Option<(NodeId, NodeId)> {
     let holders = places.iter().filter(|place| place.holds);
     if holders.clone().count() >= wanted {

@@ -8,8 +8,9 @@ use crate::identity::NodeId;
 
 /// The number of round trips that a response may take.
 const ROUND_TRIPS: u32 = 4;
-/// The minimum for a peer in another zone. The queue of a thin link fills faster than the smoothed round trip follows.
-const FAR_MIN: Duration = Duration::from_secs(1);
+/// The minimum response time for a peer in another zone. The queue of a slow link can fill faster than the smoothed
+/// round-trip time rises.
+const FAR_RESPONSE_TIME_MIN: Duration = Duration::from_secs(1);
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(10);
 /// No timeout is shorter than this, so shorter response times are not recorded.
 const NEGLIGIBLE: Duration = Duration::from_millis(50);
@@ -28,7 +29,7 @@ impl ResponseTimes {
 
     /// Records the smoothed round-trip time to `peer`.
     pub(crate) fn record(&mut self, peer: NodeId, round_trip: Duration, is_far: bool) {
-        let least = if is_far { FAR_MIN } else { Duration::ZERO };
+        let least = if is_far { FAR_RESPONSE_TIME_MIN } else { Duration::ZERO };
         match round_trip.saturating_mul(ROUND_TRIPS).clamp(least, RESPONSE_TIME_MAX) {
             time if time > NEGLIGIBLE => self.0.insert(peer, time),
             _ => self.0.remove(&peer),

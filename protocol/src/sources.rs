@@ -1,8 +1,8 @@
 //! Schedules the download of one object from several peers.
 //!
-//! The download starts with one peer. If that peer is slow, another takes over the second half of its remaining range.
-//! If it stalls, or is slow and has too little left to split, another peer is asked for the same bytes. If it fails,
-//! another peer sends the rest. A peer that finishes its range takes half of a slow peer's range.
+//! The download starts with one peer. If that peer is slow, a second peer takes over the second half of the remaining
+//! range. If a peer stalls, or is slow and has too little left to split, another peer is asked for the same bytes. If a
+//! peer fails, another peer sends the rest. A peer that finishes its range takes half of a slow peer's range.
 //!
 //! Bytes are requested twice only after an apparent stall, and one of the two requests is cancelled as soon as it is
 //! clear which peer is delivering. A request that would deliver many bytes already obtained elsewhere is cancelled and
@@ -23,7 +23,7 @@ use crate::transfer::GROUP_BYTES;
 
 /// The maximum number of concurrent requests for one object.
 pub const REQUESTS_MAX: usize = 4;
-/// A request with more than this much time remaining is slow, and another peer takes over part of it.
+/// A request that needs more than this time to finish counts as slow, and another peer takes over part of its range.
 const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 /// A request is restarted if it would first deliver more than this many unneeded bytes. A restart costs a round trip
 /// and the data in flight.
@@ -71,7 +71,8 @@ struct Request {
     source: Source,
     /// The range that the peer still has to deliver.
     remaining_range: Range<u64>,
-    /// The end of the range originally requested. It exceeds `left.end` if another peer has taken over the tail.
+    /// The end of the range originally requested. It exceeds `remaining_range.end` if another peer has taken over the
+    /// tail.
     requested_end: u64,
     heard_at: Instant,
     measured_at: Instant,
@@ -127,8 +128,8 @@ impl RangeScheduler {
         one.heard_at = now;
         one.measured += bytes.end - bytes.start;
         one.measure(now);
-        // Resolve overlapping requests. The newer request wins as soon as it delivers; the older one wins only if it is
-        // fast again.
+        // Of two overlapping requests, keep only one. The newer request is kept as soon as it delivers data; the older
+        // request is kept only if it is fast again.
         let (left, is_slow) = (one.remaining_range.clone(), one.is_slow());
         self.end_requests(|each| {
             each.id != request && overlap(&each.remaining_range, &left) && (each.id < request || !is_slow)
@@ -281,7 +282,8 @@ impl Request {
         self.remaining_range.end.saturating_sub(self.remaining_range.start) > 2 * GROUP_BYTES
     }
 
-    /// Returns whether the same bytes should be requested from another peer.
+    /// Returns whether the request is silent, or is slow and too short to split. The same bytes should then be
+    /// requested from another peer.
     fn has_stalled(&self, now: Instant) -> bool {
         now.since(self.heard_at) >= self.source.hedge_after || (self.is_slow() && !self.can_be_split())
     }

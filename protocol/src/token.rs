@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_mistake_has_its_own_error() {
+    fn each_kind_of_invalid_token_has_its_own_error() {
         let text = Token::from_entropy([7; SECRET_LEN]).to_text();
         assert_eq!(Token::parse(&format!(" {}\n", text.to_uppercase())), Ok(Token([7; SECRET_LEN])));
         assert_eq!(Token::parse("xy1abc"), Err(BadToken::Prefix));

@@ -28,7 +28,7 @@ pub const GROUP_BYTES: u64 = 64 * 1024;
 pub const OBJECT_MAX: u64 = 64 << 30;
 /// The maximum number of spans in one request.
 pub const SPANS_MAX: usize = 16;
-/// The maximum number of HTTP headers in a description.
+/// The maximum number of HTTP headers in an object's `Description`.
 pub const HEADERS_MAX: usize = 64;
 /// The maximum length of a header name, in bytes.
 pub const HEADER_NAME_MAX: usize = 128;
@@ -43,7 +43,8 @@ pub const PIECE_MAX: usize = BODY_MAX;
 
 /// The frame kind of [`GetRequest`].
 const GET_FRAME: u8 = 1;
-/// Versions without zones accept only 1024 bytes, which is enough for any request without a [`Delegation`].
+/// The maximum body size of a `GetRequest`, in bytes. Versions of imirror without zones accept only 1024 bytes, which
+/// is enough for any request without a [`Delegation`].
 const GET_MAX: usize = HEAD_MAX;
 const HEAD_MAX: usize = 48 * 1024;
 const CONTROL_FRAME_MAX: usize = 128;
@@ -58,12 +59,13 @@ pub struct GetRequest {
     pub known_object: Option<[u8; 32]>,
     /// Whether to send the content or only the metadata.
     pub want: RequestedPart,
-    /// Whether to send the list of chaining values before the content. A requester that already has the list can skip
-    /// it.
+    /// Whether to send the list of BLAKE3 chaining values before the content. A requester that already has the list
+    /// sets this to false.
     pub needs_group_list: bool,
     /// The requested byte ranges. An empty list requests the whole object.
     pub spans: BoundedVec<Span, SPANS_MAX>,
-    /// If set, the peer downloads the object unless it has it. Only nodes that support zones receive this.
+    /// If set, the peer downloads the object unless the object is in its cache. This is sent only to nodes that support
+    /// zones.
     pub delegation: Appended<Option<Delegation>>,
 }
 
@@ -76,8 +78,8 @@ pub struct Delegation {
     pub source: BoundedBytes<NAME_MAX>,
     /// The expected length in bytes.
     pub size: Option<u64>,
-    /// Whether the peer must go straight to upstream. The requester sets this when its own uplink has failed. It may
-    /// hold the site's lease, so the peer must not wait for the site.
+    /// Whether the peer must go straight to upstream. The requester sets this when its own uplink has failed. The
+    /// requester may hold the site's lease, so the peer must not wait for that lease.
     pub is_direct: bool,
 }
 

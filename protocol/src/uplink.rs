@@ -27,7 +27,8 @@ impl Uplink {
         }
     }
 
-    /// Notifies a newly connected peer if this node is downloading. By default, the peer assumes that it is not.
+    /// Tells a newly connected peer that this node is downloading, if it is. By default, a peer assumes that this node
+    /// is not downloading.
     pub(crate) fn peer_connected(&self, peer: NodeId, out: &mut Outbox) {
         if self.is_used {
             out.send(peer, Message::UsesUplink(true));
@@ -62,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_sent_once_and_repeated_to_new_peers() {
+    fn uplink_use_is_announced_once_and_repeated_to_new_peers() {
         let (mut uplink, mut out) = (Uplink::default(), Outbox::default());
         let peers = || [node(2), node(3)].into_iter();
         uplink.set_in_use(false, peers(), &mut out);

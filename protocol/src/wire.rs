@@ -200,7 +200,7 @@ impl<'de, T: Deserialize<'de> + Default> Deserialize<'de> for Appended<T> {
     }
 }
 
-/// A list item that gained fields in a later version. Its serde implementation must skip those fields.
+/// A list item that gained fields in a later version. The item's serde implementation must skip the new fields.
 pub trait Extended {
     /// The appended fields.
     type More: Default + Serialize;

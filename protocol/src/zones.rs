@@ -29,17 +29,19 @@ use rates::{BestRate, RateMeter};
 use view::{Zone, ZoneView};
 use weight::Capacity;
 
-/// A peer in another subnet is far if its least round trip is at least this long.
+/// A peer in another subnet is in another zone if its minimum round-trip time is at least this long.
 const ROUTED_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
-/// The same limit for a peer in this node's subnet, which can span buildings too. It allows for wireless nodes.
+/// A peer in this node's subnet is in another zone if its minimum round-trip time is at least this long, because a
+/// subnet can span buildings too. The limit allows for wireless nodes.
 const ON_LINK_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
-/// The first round trips of a connection include the handshake's CPU time, so a peer in this node's subnet stays near
-/// for at least this long.
+/// A peer in this node's subnet counts as being in the same zone for at least this long after it connects, because the
+/// first round trips of a connection include the handshake's CPU time.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// A link is busy if its queue adds at least this much to the round trip, and at least a quarter.
+/// A link is busy if its queue adds at least this delay to the minimum round-trip time, and also at least a quarter of
+/// that time.
 const QUEUE_DELAY_MIN: Duration = Duration::from_millis(3);
-/// No node has less than the zone's highest weight divided by this, so an underestimated node still gets enough clients
-/// to correct the estimate.
+/// The maximum ratio between the highest weight in a zone and any other weight there. An underestimated node thus still
+/// gets enough clients to correct the estimate.
 const WEIGHT_RATIO_MAX: u32 = 16;
 
 /// The transport's measurements of the path to a peer.
@@ -47,7 +49,7 @@ const WEIGHT_RATIO_MAX: u32 = 16;
 pub struct Path {
     /// The smoothed round-trip time.
     pub round_trip: Duration,
-    /// The least round-trip time on the current connection.
+    /// The minimum round-trip time on the current connection.
     pub least_round_trip: Duration,
     /// Whether the peer's address is in a subnet to which this node is directly connected.
     pub is_on_link: bool,
@@ -68,7 +70,7 @@ pub(crate) struct Zones {
     /// The earliest time at which a download may go upstream only to measure the rate.
     measure_at: Instant,
     pub(crate) capacity: Capacity,
-    /// The summary as of the last call of `refresh`.
+    /// The peers grouped by zone, as of the last call of `refresh`.
     pub(crate) view: ZoneView,
 }
 
@@ -77,7 +79,7 @@ struct Peer {
     connected_at: Instant,
     subnet: Option<Subnet>,
     path: Option<Path>,
-    /// `None` for a node of a version without zones.
+    /// The peer's latest zone report, or `None` if the peer runs an imirror version without zones.
     report: Option<ZoneReport>,
     is_far: bool,
     /// The rate from this peer's zone to this node's zone, as measured with this peer.
@@ -96,7 +98,7 @@ impl Peer {
         self.report.as_ref().filter(|report| report.is_configured && !report.zone.is_empty()).map(|it| &*it.zone)
     }
 
-    /// Returns the peer's subnet if only a probe can tell whether the peer is near.
+    /// Returns the peer's subnet if only a probe can tell whether the peer is in this node's zone.
     fn subnet_to_probe(&self, own_zone: Option<&str>) -> Option<Subnet> {
         let is_decided_by_name = own_zone.is_some() && self.configured_zone().is_some();
         let is_close = self.path.is_some_and(|path| !path.is_on_link && path.least_round_trip < ROUTED_ROUND_TRIP_MAX);
@@ -112,7 +114,8 @@ impl Peer {
                 path.least_round_trip >= ON_LINK_ROUND_TRIP_MAX && now.since(self.connected_at) >= SETTLING_TIME
             }
             (None, Some(path)) if path.least_round_trip >= ROUTED_ROUND_TRIP_MAX => true,
-            // A far peer stays far until a probe shows otherwise. A node of a version without zones cannot be probed.
+            // A far peer stays far until a probe shows otherwise. A peer that runs an imirror version without zones
+            // cannot be probed.
             (None, Some(_)) => {
                 self.subnet.and_then(|subnet| probes.is_thin(subnet)).unwrap_or(self.is_far && self.report.is_some())
             }
@@ -142,7 +145,8 @@ impl Zones {
         (peer.connected_at, peer.subnet) = (now, address.map(Subnet::from));
     }
 
-    /// Drops the peer's report, because the peer may return with another version. Its rate is kept.
+    /// Drops the zone report of a disconnected peer, because the peer may return with another imirror version. The rate
+    /// measured with the peer is kept.
     pub(crate) fn disconnected(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.report = None;
@@ -153,7 +157,7 @@ impl Zones {
         self.peers.remove(&node);
     }
 
-    /// Records the path to a peer. Returns whether the peer has changed between near and far.
+    /// Records the round-trip times to a peer. Returns whether the peer has moved into or out of this node's zone.
     pub(crate) fn record_path(&mut self, now: Instant, node: NodeId, path: Path) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         peer.path = Some(path);
@@ -168,7 +172,7 @@ impl Zones {
     }
 
     /// Records a completed download from `source`, or from upstream. Returns a new rate of the link to `source`, if the
-    /// neighbours should learn of it.
+    /// other nodes of this zone should learn of that rate.
     pub(crate) fn record_download(
         &mut self,
         now: Instant,
@@ -193,8 +197,8 @@ impl Zones {
         Measurement::Probe { is_fast: probes::is_fast(took, round_trip) }
     }
 
-    /// Records a measurement of the link to `node` that this node or a neighbour has made. Returns the peers that have
-    /// changed between near and far.
+    /// Records a measurement of the link to `node`, made by this node or by another node of its zone. Returns the peers
+    /// that have moved into or out of this node's zone as a result.
     pub(crate) fn record_measurement(&mut self, now: Instant, node: NodeId, measurement: Measurement) -> Vec<NodeId> {
         let Some(peer) = self.peers.get_mut(&node) else { return Vec::new() };
         match (measurement, peer.subnet) {
@@ -224,7 +228,7 @@ impl Zones {
         choose(&candidates)
     }
 
-    /// Returns this node's current report.
+    /// Returns this node's current zone report.
     pub(crate) fn own_report(&self, now: Instant, version: &str) -> ZoneReport {
         ZoneReport {
             zone: self.view.name.as_str().into(),
@@ -264,15 +268,15 @@ impl Zones {
         self.zone_of(node)?.upstream_rate
     }
 
-    /// Returns the weight that clients should use for `node`, given the weight that it has reported. A node that
-    /// reports none counts as much as the strongest node of its zone.
+    /// Returns the weight that clients should use for `node`, given the weight that `node` has reported. A node that
+    /// has reported no weight gets the highest weight in its zone.
     pub(crate) fn weight(&self, node: NodeId, reported: Option<u32>) -> u32 {
         let highest = self.zone_of(node).map_or(0, |zone| zone.weight_max);
         reported.unwrap_or(highest).max(highest / WEIGHT_RATIO_MAX).max(1)
     }
 
-    /// Returns whether this zone's downloads from upstream cross a link to another zone that is busy. While its own
-    /// rate from upstream is unknown, a zone assumes that it is behind every zone whose rate is known.
+    /// Returns whether this zone's downloads from upstream cross a busy link to another zone. While this zone's rate
+    /// from upstream is unknown, its downloads are assumed to pass through every zone whose rate is known.
     pub(crate) fn is_link_to_upstream_busy(&self) -> bool {
         let is_queued = |node: NodeId| {
             self.path(node).is_some_and(|path| {
@@ -300,7 +304,7 @@ impl Zones {
     }
 }
 
-/// Returns whether the peers that have the report `sent` should receive `current`.
+/// Returns whether the zone report `current` differs enough from the last report, `sent`, to be sent to the peers.
 pub(crate) fn is_outdated(sent: &ZoneReport, current: &ZoneReport) -> bool {
     let numbers = |report: &ZoneReport| [u64::from(report.weight), report.upstream_rate.unwrap_or(0)];
     let has_moved = numbers(sent).into_iter().zip(numbers(current)).any(|(before, now)| rates::differ(before, now));

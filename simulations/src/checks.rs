@@ -64,7 +64,7 @@ pub fn safety_violations(world: &World) -> Vec<String> {
     for node in &world.nodes {
         for (peer, why) in &node.reported_faults {
             let culprit = &world.nodes[world.index(*peer)];
-            // Ignore complaints made by dishonest nodes.
+            // Ignore faults that a dishonest node has reported.
             if !culprit.is_dishonest && !node.is_dishonest && *why != PeerFault::Version {
                 violations.push(format!("{:?} reported a correct node as faulty: {why}", node.id));
             }

@@ -26,11 +26,11 @@ const LEASE_RESPONSE_MAX: Micros = 500 * MILLI;
 const STARTUP_GRACE: Micros = SECOND;
 const STORE_BYTES: u64 = 100 << 30;
 
-/// The data plane of all nodes.
+/// The caches, downloads and clients of all simulated nodes.
 #[derive(Default)]
 pub struct DataPlane {
     sizes: BTreeMap<Key, u64>,
-    /// The key of the URL for each key of a digest that has one.
+    /// Maps the key of a digest to the key of the URL with the same content, if there is such a URL.
     aliases: BTreeMap<Key, Key>,
     /// The bytes that have crossed each zone's link in either direction, by key and zone.
     pub link_bytes: BTreeMap<(Key, usize), u64>,
@@ -59,8 +59,8 @@ pub struct DataPlane {
     pub retries: u64,
     /// The completed handovers: the offering node, the key, and the node that took it.
     pub handovers: Vec<(usize, Key, Option<NodeId>)>,
-    /// The result of each purge: the number of objects removed on other nodes, of nodes that had any, and of nodes that
-    /// did not respond.
+    /// The result of each purge: the number of objects removed on other nodes, the number of nodes that removed any,
+    /// and the number of nodes that did not respond.
     pub purged: Vec<(u64, u32, usize)>,
     /// The number of times that corrupt data was detected.
     pub lies: u64,
@@ -181,7 +181,7 @@ impl World {
         self.data.sizes.insert(key, size);
     }
 
-    /// Makes an object available upstream that some nodes request by its digest and others by its URL.
+    /// Makes an object available upstream. Some nodes request the object by its digest, and others by its URL.
     pub fn publish_with_alias(&mut self, digest: Key, url: Key, size: u64) {
         self.data.sizes.extend([(digest, size), (url, size)]);
         self.data.aliases.insert(digest, url);
@@ -258,7 +258,7 @@ impl World {
         self.schedule_pump(MILLI);
     }
 
-    /// Switches to the next peer in the plan, or requests a download lease if none is left.
+    /// Switches a download to its next candidate peer, or requests a download lease if no candidate is left.
     fn next_source(&mut self, node: usize, key: Key, broken: Option<NodeId>) {
         let own = self.nodes[node].id;
         let now = self.now;
@@ -293,7 +293,7 @@ impl World {
         }
     }
 
-    /// Carries out a state machine output that concerns the data plane.
+    /// Carries out a state machine output that concerns caches or downloads.
     pub(crate) fn handle_output(&mut self, node: usize, output: Output) {
         match output {
             Output::Granted { key, shared } => self.handle_lease_granted(node, key, shared),

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_has_a_column_for_each_size() {
+    fn result_table_has_a_column_for_each_site_size() {
         let outcome = |nodes, seed, value| Outcome {
             scenario: "s".into(),
             nodes,

@@ -133,7 +133,8 @@ impl ScenarioRun {
         self.rng.choose(&running).copied()
     }
 
-    /// Checks that the site recovers, then makes all nodes request the same new object at once.
+    /// Checks that the site recovers, then makes all nodes request the same new object at once. Returns the run's
+    /// outcome.
     fn finish(mut self) -> Outcome {
         self.expect("agreement about members", TIME_LIMIT, members_agree);
         self.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
@@ -305,7 +306,7 @@ pub fn split_and_heal(nodes: usize, seed: u64) -> Outcome {
     run.finish()
 }
 
-/// Makes twenty clients per node request the same uncached 500 MB object at once.
+/// Runs the release day scenario, in which twenty clients per node request the same uncached 500 MB object at once.
 pub fn release_day(nodes: usize, seed: u64) -> Outcome {
     release(nodes, 20 * nodes, 500 * MB, seed)
 }

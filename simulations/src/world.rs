@@ -68,7 +68,7 @@ pub struct Node {
     started: Micros,
     /// The node's network partition. It can reach only nodes in the same partition.
     pub partition: u8,
-    /// The node's zone. See [`crate::zones`].
+    /// The number of the node's zone. See [`crate::zones`].
     pub zone: usize,
     frozen_until: Micros,
     wake: Option<Micros>,
@@ -83,7 +83,7 @@ pub struct Node {
     pub reported_faults: Vec<(NodeId, PeerFault)>,
     /// The number of times that the node reported a duplicate identity.
     pub duplicates: u64,
-    /// Whether the node is dishonest. See [`crate::data`].
+    /// Whether the node advertises objects falsely and serves corrupt bytes. See [`crate::data`].
     pub is_dishonest: bool,
     /// Whether the node's disk stalls every other second.
     pub slow_disk: bool,
@@ -116,7 +116,7 @@ enum Event {
 pub struct World {
     /// The network parameters.
     pub network: NetworkModel,
-    /// The link of each zone other than the main one.
+    /// The link from each other zone to the main zone, by zone number.
     pub(crate) links: BTreeMap<usize, ZoneLink>,
     /// The number of times that a node has declared a running, reachable node dead.
     pub false_deaths: u64,
@@ -598,7 +598,7 @@ impl World {
         }
     }
 
-    /// Schedules a step of the data plane, unless one is already scheduled.
+    /// Schedules the next time step of the downloads, unless a step is already scheduled.
     pub(crate) fn schedule_pump(&mut self, after: Micros) {
         if !self.pumping {
             self.pumping = true;

@@ -51,8 +51,8 @@ impl World {
         zone
     }
 
-    /// Sets the queueing delay and the loss of a zone's link. The nodes' estimates of the round trip follow only with
-    /// the next call of [`Self::report_paths`].
+    /// Sets the queueing delay and the loss of a zone's link. The nodes' estimates of the round-trip time are updated
+    /// only by the next call of [`Self::report_paths`].
     pub fn congest(&mut self, zone: usize, queue: Micros, loss: u32) {
         self.links.entry(zone).and_modify(|link| (link.queue, link.loss) = (queue, loss));
     }
@@ -85,7 +85,7 @@ impl World {
         self.links_between(from, to).map(|link| link.loss).sum()
     }
 
-    /// Carries out a probe of `peer`.
+    /// Computes how long a speed probe from `node` to `peer` takes, and reports the result to `node`.
     pub(crate) fn probe(&mut self, node: usize, peer: usize) {
         let rate = self.links_between(node, peer).map(|link| link.rate).fold(self.network.line, u64::min);
         let took = Duration::from_micros(PROBE_BYTES as u64 * SECOND / rate) + self.path(node, peer).round_trip;

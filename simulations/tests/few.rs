@@ -324,7 +324,7 @@ fn clock_errors_of_a_day_do_not_disrupt_the_site() {
         world.run_until(seconds(10), agree).expect("the node joins");
         assert!(world.nodes.iter().all(|node| node.duplicates == 0), "{jump}");
     }
-    // A machine sees such a jump when it resumes from suspend.
+    // A machine's monotonic clock jumps forward like this when the machine resumes from suspend.
     world.jump_clock(2, DAY_MILLIS as u64 * 1000);
     world.run_until(seconds(10), agree).expect("the site recovers from the clock jump");
     world.request(0, KEY);
@@ -434,7 +434,7 @@ fn upstream_backoff_applies_to_all_nodes_until_it_expires() {
 }
 
 #[test]
-fn names_are_counted_for_the_whole_site() {
+fn package_requests_are_counted_for_the_whole_site() {
     let mut world = start_site(3, 18);
     for node in 0..3 {
         (0..4).for_each(|_| {

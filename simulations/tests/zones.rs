@@ -53,7 +53,7 @@ fn download(world: &mut World, object: u64, nodes: &[usize]) {
     assert_eq!(safety_violations(world), Vec::<String>::new());
 }
 
-/// Returns two zones that have measured their uplinks and the link between them.
+/// Returns a site with two zones that have measured their uplinks and the link between them.
 fn measured(link: ZoneLink, seed: u64) -> World {
     let mut world = start(unstarted(link, seed));
     for (object, node) in [(1, 0), (1, 2), (2, 2), (2, 0)] {
@@ -62,7 +62,7 @@ fn measured(link: ZoneLink, seed: u64) -> World {
     world
 }
 
-/// Returns how many copies of an object have come from upstream and have crossed the link.
+/// Returns how many copies of an object have come from upstream, and how many have crossed the link to the annex.
 fn copies(world: &World, object: u64) -> (f64, f64) {
     let copies = |bytes: Option<&u64>| bytes.copied().unwrap_or(0) as f64 / SIZE as f64;
     (copies(world.data.upstream_bytes.get(&key(object))), copies(world.data.link_bytes.get(&(key(object), ANNEX))))
@@ -88,7 +88,7 @@ fn link_with_a_short_round_trip_separates_zones_only_if_it_is_thin() {
 }
 
 #[test]
-fn configured_names_override_the_measurements() {
+fn configured_zone_names_override_the_measurements() {
     let mut world = unstarted(ZoneLink { latency: 250 * MILLI, ..ZoneLink::THIN }, 1);
     for (node, zone) in [(0, "east"), (1, "west"), (2, "east")] {
         world.configure(node, |config| config.zone = Some(zone.into()));
@@ -123,7 +123,7 @@ fn branch_with_a_fast_uplink_avoids_the_slow_vpn() {
 }
 
 #[test]
-fn branch_that_is_always_second_still_discovers_its_uplink() {
+fn branch_that_never_requests_a_file_first_still_measures_its_uplink() {
     let mut world = start(unstarted(ZoneLink::VPN, 1));
     for object in 1..=3 {
         download(&mut world, object, &[0]);
@@ -145,7 +145,7 @@ fn annex_continues_when_its_parent_zone_dies() {
 }
 
 #[test]
-fn copies_and_prefetching_stay_out_of_the_thin_link() {
+fn replication_and_prefetching_do_not_cross_the_thin_link() {
     let mut world = measured(ZoneLink::THIN, 1);
     download(&mut world, 3, &[0]);
     world.handle_input(0, Input::RequestedOften { key: key(3), times: 5000 });
@@ -173,7 +173,7 @@ fn each_zone_keeps_its_own_last_copy() {
 fn congested_link_causes_no_false_deaths() {
     for seed in 0..10 {
         let mut world = start(unstarted(ZoneLink::THIN, seed));
-        // The nodes' estimates of the round trip never follow, which is the worst case.
+        // The nodes' estimates of the round-trip time are never updated, which is the worst case.
         world.congest(ANNEX, 700 * MILLI, 50_000);
         world.run(seconds(60));
         assert_eq!(world.false_deaths, 0, "seed {seed}");
@@ -223,7 +223,8 @@ fn report_of_a_death_from_another_zone_is_checked_first() {
 #[test]
 fn nodes_with_and_without_the_digest_share_one_download() {
     let (digest, url) = (key(11), key(12));
-    // Each node knows the digest or not, and the requests arrive at once or one after another.
+    // Each bit of `knowing` decides whether one node knows the digest. The requests arrive at once or one after
+    // another.
     for (knowing, pause) in (0..16).flat_map(|knowing| [0, 200, 20_000].map(|pause| (knowing, pause))) {
         let lan = start(World::new(NetworkModel::default(), 4, knowing));
         for mut world in [lan, measured(ZoneLink::THIN, knowing)] {

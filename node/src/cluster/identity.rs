@@ -153,7 +153,7 @@ fn leaf_params() -> anyhow::Result<CertificateParams> {
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     set_certificate_fields(&mut params, "imirror node");
-    // Earlier versions validate certificates against their system clock, which can start in 1970.
+    // Earlier imirror versions validate certificates against their system clock, which can start in 1970.
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
     Ok(params)
@@ -203,8 +203,8 @@ pub fn save_token(state_dir: &Path, token: &Token, replace: bool) -> anyhow::Res
         .with_context(|| format!("cannot save the token in {}", path.display()))
 }
 
-/// Atomically writes a file that only its owner can read. When run as root, gives the file to the owner of its
-/// directory, so that the service user can read it.
+/// Atomically writes a file that only its owner can read. When run as root, makes the directory's owner the owner of
+/// the file, so that the service user can read the file.
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = std::fs::remove_file(&new);

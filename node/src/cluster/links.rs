@@ -33,7 +33,7 @@ const REQUEST_STREAM: u8 = 2;
 /// The first byte of a stream that requests a report about the peer.
 const REPORT_STREAM: u8 = 3;
 
-/// The first byte of a stream that requests the data of a probe.
+/// The first byte of a stream that requests test data to measure the link's speed.
 const PROBE: u8 = 4;
 
 /// Timeout for the handshake, from the first packet to the arrival of the peer's control stream.
@@ -73,7 +73,7 @@ pub struct Traffic {
     pub received: u64,
 }
 
-/// A reference count held by every user of a connection.
+/// A reference count that every user of a connection holds, so that the connection stays open while it is in use.
 type LinkUseGuard = Arc<()>;
 
 /// A connection that has just completed its handshake.
@@ -145,8 +145,8 @@ async fn open_control_stream(connection: Connection) -> anyhow::Result<NewConnec
 }
 
 impl NewConnection {
-    /// Returns the link and the future that runs it. The caller must poll the future, which completes when the
-    /// connection has closed. `tell` receives the peer's events in order.
+    /// Returns a `Link` for this connection, and the future that reads and writes the connection. The caller must poll
+    /// the future, which completes when the connection has closed. `tell` receives the peer's events in order.
     pub(super) fn into_link(
         self,
         id: ConnectionId,
@@ -281,7 +281,7 @@ async fn receive_datagrams(connection: &Connection, tell: &impl Fn(LinkEvent)) -
     }
 }
 
-/// Completes when only the caller has held the connection for [`LINGER_TIME`].
+/// Completes when nobody but the caller has held `in_use` for [`LINGER_TIME`].
 async fn wait_until_unused(in_use: &LinkUseGuard) {
     let mut idle = false;
     while !idle || Arc::strong_count(in_use) > 1 {
@@ -324,7 +324,8 @@ impl PeerStream {
     }
 
     /// Waits until the peer has received all data or has stopped reading. If the peer stops, resets the stream so that
-    /// the buffered data, up to a full stream window, is not sent. Merely dropping the stream would not do that.
+    /// the buffered data, up to a full stream window, is not sent. Merely dropping the stream would not discard that
+    /// data.
     pub async fn wait_until_sent(mut self) {
         // An error means that the stream was already finished or reset.
         let _ = self.send.finish();

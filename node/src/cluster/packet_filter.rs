@@ -2,9 +2,9 @@
 //! the first one is logged.
 //!
 //! After the handshake, every packet carries a connection ID that this node generated (RFC 9000, section 5.1). Half of
-//! the ID is random and the other half is a keyed hash of it, so the node recognises its IDs even after a restart, when
-//! peers keep using old connections for a while. Only stateless resets carry no such ID (section 10.3). They are
-//! accepted from addresses at which nodes have been connected.
+//! the ID is random and the other half is a keyed hash of the random half, so the node recognises its IDs even after a
+//! restart, when peers keep using old connections for a while. Only stateless resets carry no such ID (section 10.3).
+//! Stateless resets are accepted from addresses at which nodes have been connected.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -51,7 +51,7 @@ pub struct NodeProfile {
     pub name: String,
     /// See [`Config::zone`].
     pub zone: Option<String>,
-    /// The listen address. Clients use TCP, and peers use UDP on the same port.
+    /// The listen address. Clients connect over TCP, and peers over UDP on the same port.
     pub listen: SocketAddr,
     /// See [`Config::copies_max`].
     pub copies_max: usize,
@@ -74,19 +74,20 @@ struct SiteInner {
     own: NodeId,
     announcement: Announcement,
     discovery: Mutex<Option<Discovery>>,
-    /// `None` if UDP is not available, in which case the node has no peers.
+    /// The QUIC endpoint, or `None` if UDP is not available, in which case the node has no peers.
     endpoint: Option<Endpoint>,
     origin: tokio::time::Instant,
     state: Mutex<SiteState>,
     /// Wakes the driver when the state machine's deadline moves earlier.
     sooner: Notify,
-    /// The tallies collected by `requested`. They are batched so that a cache hit does not wake the state machine.
+    /// The request counters that `count_request` has collected. They are batched so that a cache hit does not wake the
+    /// state machine.
     requests: Mutex<Vec<Arc<RequestTally>>>,
     /// The most recently requested object for each package name. Lock this before `state`.
     latest: Mutex<BTreeMap<Arc<str>, Key>>,
     jobs: mpsc::UnboundedSender<BackgroundJob>,
     /// The receiving end of `jobs`, until `start` takes it.
-    waiting_errands: Mutex<Option<mpsc::UnboundedReceiver<BackgroundJob>>>,
+    job_receiver: Mutex<Option<mpsc::UnboundedReceiver<BackgroundJob>>>,
     connections: AtomicU64,
     handshakes: Arc<Semaphore>,
     /// The address at which each member was last connected. Lock this before `state`.
@@ -146,7 +147,7 @@ impl Site {
     }
 
     fn new(announcement: Announcement, endpoint: Option<Endpoint>, noise: Arc<PacketFilter>, cluster: Cluster) -> Self {
-        let (jobs, waiting_errands) = mpsc::unbounded_channel();
+        let (jobs, job_receiver) = mpsc::unbounded_channel();
         let state = SiteState {
             planned: cluster.poll_deadline(),
             cluster,
@@ -168,7 +169,7 @@ impl Site {
             requests: Mutex::default(),
             latest: Mutex::default(),
             jobs,
-            waiting_errands: Mutex::new(Some(waiting_errands)),
+            job_receiver: Mutex::new(Some(job_receiver)),
             connections: AtomicU64::new(0),
             handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
             met: Mutex::default(),
@@ -183,7 +184,7 @@ impl Site {
 
     /// Starts the driver and discovery, and begins to accept connections from peers.
     pub fn start(&self, host: Arc<dyn SiteHost>, wanted: DiscoveryOptions) {
-        let jobs = self.0.waiting_errands.lock().take();
+        let jobs = self.0.job_receiver.lock().take();
         let Some(jobs) = jobs else { return };
         let _ = self.0.host.set(host.clone());
         tasks::spawn("site", self.clone().run_driver(jobs, host.clone()));
@@ -295,7 +296,7 @@ impl Site {
         self.0.handle_input(Input::RequestFinished { peer, outcome });
     }
 
-    /// See [`Cluster::should_prefetch`].
+    /// Returns whether this node should be the first to prefetch `key`. See [`Cluster::should_prefetch`].
     pub fn should_prefetch(&self, key: &KeyHash) -> bool {
         self.0.lock_state().cluster.should_prefetch(protocol_key(key))
     }
@@ -315,7 +316,8 @@ impl Site {
         if self.is_alone() { 0 } else { self.0.lock_state().cluster.copies_elsewhere(protocol_key(key)) }
     }
 
-    /// See [`Cluster::is_spare`].
+    /// Returns whether another node is responsible for keeping this zone's last copy of `key`. See
+    /// [`Cluster::is_spare`].
     pub fn is_spare(&self, key: &KeyHash) -> bool {
         !self.is_alone() && self.0.lock_state().cluster.is_spare(protocol_key(key))
     }

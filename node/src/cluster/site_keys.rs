@@ -1,7 +1,8 @@
 //! The keys with which this node signs the node list for clients.
 //!
-//! The site key is derived from the token, so all nodes have the same one. A node also keeps the keys of its earlier
-//! tokens. It proves the new key to a client that has pinned an earlier one, and the client then adopts the new key.
+//! The site key is derived from the token, so all nodes have the same key. A node also keeps the keys of its earlier
+//! tokens. With these, the node proves the new key to a client that has pinned an earlier key, and the client then
+//! adopts the new key.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -67,8 +68,8 @@ pub fn site_key(token: &Token) -> Result<SiteKey, RejectedSeed> {
     Ok(SiteKeys::from_token(token)?.current.public_key())
 }
 
-/// Deletes all keys except that of `token` from `state_dir`, and returns their number. A running node keeps them until
-/// it restarts.
+/// Deletes all site keys except the key of `token` from `state_dir`, and returns the number of deleted keys. A running
+/// node keeps the deleted keys until it restarts.
 ///
 /// # Errors
 ///

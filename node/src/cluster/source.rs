@@ -82,8 +82,8 @@ impl PeerCall {
         self.outcome = Some(failure.outcome());
     }
 
-    /// Passes `offer` through. `None` means that the peer's description was invalid, which is recorded against the
-    /// peer.
+    /// Returns `offer` unchanged. If it is `None`, the peer's description of the object was invalid, and the request
+    /// counts as one in which the peer sent corrupt data.
     fn check_offer(&mut self, offer: Option<PeerOffer>) -> Option<PeerOffer> {
         if offer.is_none() {
             self.outcome = Some(RequestOutcome::Wrong);

@@ -37,7 +37,7 @@ pub struct ObjectRequest {
     /// The requested ranges, at most `SPANS_MAX`. An empty list requests the whole object. If the peer is still
     /// downloading the object, only the first range is served.
     pub spans: Vec<Span>,
-    /// Set if the peer should download the object unless it has it.
+    /// If set, the peer downloads the object unless the object is in its cache.
     pub delegation: Option<Delegation>,
 }
 
@@ -98,7 +98,7 @@ pub enum TransferErrorKind {
     InvalidData(&'static str),
 }
 
-/// The transfer of an object that the peer has completely.
+/// The transfer of an object that the peer has finished downloading.
 #[derive(Debug)]
 pub struct FinishedTransfer<S> {
     source: FrameReader<S>,
@@ -376,7 +376,7 @@ impl<S> FrameReader<S> {
 }
 
 impl TransferError {
-    /// Returns the outcome for the state machine, which chooses the next peer.
+    /// Converts this error to the request outcome that the state machine uses to rank the peer as a source.
     pub fn outcome(&self) -> RequestOutcome {
         match self.kind {
             TransferErrorKind::Stalled(_) => RequestOutcome::Stalled,

@@ -1,5 +1,6 @@
-//! Places copies on other nodes, because the objects are popular or this node is draining, and accepts copies from
-//! them. Copies stay in their zone, unless a draining node has no neighbour that can take them.
+//! Asks other nodes to copy objects, because the objects are popular or this node is draining, and handles the same
+//! requests from other nodes. An object is copied within its zone, unless no node there can take it from a draining
+//! node.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -78,10 +79,10 @@ impl Cluster {
 
     /// Handles a request from a coordinator or a draining node to copy `key` from `source`.
     pub(super) fn handle_copy_request(&mut self, requester: NodeId, key: Key, source: NodeId) {
-        // A coordinator of an earlier version places copies without regard to zones.
+        // Coordinators that run an earlier imirror version request copies without regard to zones.
         let is_too_far = self.is_far(source) && !self.heads.get(source).is_some_and(|head| head.draining);
         if self.inventory.holds(key.short_hash()) {
-            self.report_taken(key);
+            self.report_copy_to_coordinator(key);
             self.send(requester, Message::Copied(key, true));
         } else if self.is_draining() || source == self.own || is_too_far || !self.start_copy(requester, key, source) {
             self.send(requester, Message::Copied(key, false));
@@ -97,11 +98,11 @@ impl Cluster {
         free_space
     }
 
-    /// Reports whether this node succeeded in making a requested copy.
+    /// Tells the node that requested a copy of `key` whether this node has made the copy.
     pub(super) fn handle_copy_finished(&mut self, key: Key, done: bool) {
         let requester = self.copying.remove(&key);
         if done && requester.is_some() {
-            self.report_taken(key);
+            self.report_copy_to_coordinator(key);
         }
         match requester {
             Some(requester) if requester == self.own => {
@@ -112,12 +113,12 @@ impl Cluster {
         }
     }
 
-    fn report_taken(&mut self, key: Key) {
+    fn report_copy_to_coordinator(&mut self, key: Key) {
         self.with_leases(self.first_scope(), |leases, context, out| leases.report_copied(context, key, out));
     }
 
     /// Handles a peer's report of whether it made a requested copy.
-    pub(super) fn copied_by(&mut self, from: NodeId, key: Key, done: bool) {
+    pub(super) fn handle_copy_result(&mut self, from: NodeId, key: Key, done: bool) {
         self.replication.handle_copy_finished(self.now, from, key, done);
         let Some(offer) = self.offers.get(&key).copied().filter(|offer| offer.to == from) else {
             return;
@@ -170,7 +171,7 @@ impl Cluster {
         }
     }
 
-    /// Moves offers to another node if their recipient is down or has timed out.
+    /// Offers an object to another node if the node to which it was offered is down or has timed out.
     pub(super) fn retry_offers(&mut self) {
         let now = self.now;
         let overdue: Vec<(Key, Offer)> = self

@@ -7,7 +7,7 @@ use crate::output::PeerFault;
 
 /// The maximum number of frames in one `Input::Received`. A driver can pass frames singly or in batches.
 const FRAMES_MAX: usize = 64;
-/// Each message costs one extra unit of the peer's budget per this many bytes.
+/// The number of bytes for which a message costs one extra unit of its sender's rate limit.
 const BYTES_PER_COST: usize = 512;
 
 impl Cluster {
@@ -38,7 +38,7 @@ impl Cluster {
             if !affordable {
                 continue;
             }
-            // Skip kinds that this version does not know.
+            // Skip message kinds that this version does not know.
             let Some(message) = message else { continue };
             // A datagram can overtake the `Hello` on the stream. Treat such a datagram as lost.
             if matches!(message, Message::Hello(_)) || self.peers.is_greeted(from) {
@@ -112,7 +112,7 @@ impl Cluster {
 
             Message::Demands(demands) => self.replication.handle_demands(now, &demands),
             Message::Copy(key, source) => self.handle_copy_request(from, key, source),
-            Message::Copied(key, done) => self.copied_by(from, key, done),
+            Message::Copied(key, done) => self.handle_copy_result(from, key, done),
             Message::Tops(tops) => {
                 self.top_requests.insert(from, (tops, now));
             }
@@ -120,7 +120,7 @@ impl Cluster {
     }
 }
 
-/// Returns the cost of handling a message, where a small message costs one unit.
+/// Returns how much a message counts towards its sender's rate limit. A small message costs one unit.
 fn message_cost(message: Option<&Message>, bytes: usize) -> u32 {
     let work = match message {
         Some(Message::PageRequest(..)) => 64,
@@ -128,8 +128,8 @@ fn message_cost(message: Option<&Message>, bytes: usize) -> u32 {
         Some(Message::Measured(..)) => 64,
         Some(Message::Pull(..)) => 8,
         Some(Message::AuditRequest(..)) => 4,
-        // A purge by prefix scans the whole cache, while a purge by key touches one object. The budget covers all the
-        // purges that a peer sends when it connects.
+        // A purge by prefix scans the whole cache, while a purge by key touches one object. The rate limit allows for
+        // all the purges that a peer sends when it connects.
         Some(Message::Purge(Purge { target: PurgeTarget::Below(_), .. })) => 1000,
         Some(Message::Purge(_)) => 8,
         _ => 1,

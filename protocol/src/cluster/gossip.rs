@@ -11,9 +11,9 @@ use crate::wire::{BoundedBytes, BoundedVec, ExtendedVec};
 
 /// The minimum interval between two published `Head` updates of this node.
 const HEAD_INTERVAL: Duration = Duration::from_millis(200);
-/// Gossip can lose a `Head`, so a new one is also sent directly to each peer, twice, at this interval in seconds.
-const DIRECT_INTERVAL: usize = 30;
-const NEW_MEMBER_PERIOD: Duration = Duration::from_secs(2 * DIRECT_INTERVAL as u64);
+/// The interval in seconds at which a new `Head` is also sent directly to each peer, twice, in case gossip loses it.
+const DIRECT_HEAD_INTERVAL: usize = 30;
+const NEW_HEAD_PERIOD: Duration = Duration::from_secs(2 * DIRECT_HEAD_INTERVAL as u64);
 /// The interval in seconds at which an older `Head` is repeated, in case the direct messages were lost too.
 const REPEAT_INTERVAL: usize = 600;
 /// The interval in seconds at which each peer receives this node's most requested packages.
@@ -89,7 +89,8 @@ impl Cluster {
         self.out.send_on_stream(peer, Message::Heads(ExtendedVec::truncated([self.head])));
     }
 
-    /// Handles a `Head` received from a peer. It can describe any node.
+    /// Records a status summary (`Head`) that the peer `from` has sent. The summary can be about that peer, this node
+    /// or a third node.
     pub(super) fn handle_head(&mut self, from: NodeId, head: Head) {
         let now = self.now;
         if head.node == from {
@@ -114,8 +115,8 @@ impl Cluster {
         }
     }
 
-    /// Handles a `Head` that describes this node. If it appears newer than the real one, because it is from an earlier
-    /// run or is forged, the node publishes a still newer one.
+    /// Handles a received `Head` that describes this node. If the received `Head` appears newer than this node's own,
+    /// because it is from an earlier run or is forged, this node publishes a still newer `Head`.
     fn handle_own_head(&mut self, head: Head) {
         if head.epoch > self.head.epoch {
             if head.epoch > self.membership.own_contact().incarnation {
@@ -166,10 +167,10 @@ impl Cluster {
 
     /// Sends this node's `Head` and its most requested packages to a rotating subset of the peers, in case gossip lost
     /// an update.
-    pub(super) fn repeat_to_next_peers(&mut self) {
+    pub(super) fn repeat_status_to_next_peers(&mut self) {
         let greeted: Vec<NodeId> = self.peers.greeted_peers().collect();
-        let new = self.now.since(self.head_sent_at) <= NEW_MEMBER_PERIOD;
-        for peer in peers_for_tick(&greeted, self.ticks, if new { DIRECT_INTERVAL } else { REPEAT_INTERVAL }) {
+        let new = self.now.since(self.head_sent_at) <= NEW_HEAD_PERIOD;
+        for peer in peers_for_tick(&greeted, self.ticks, if new { DIRECT_HEAD_INTERVAL } else { REPEAT_INTERVAL }) {
             self.send(peer, Message::Heads(ExtendedVec::truncated([self.head])));
         }
         let tops = self.own_top_requests();

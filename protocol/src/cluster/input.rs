@@ -73,7 +73,7 @@ pub enum Input {
         /// The time from the request to the last byte, or [`crate::PROBE_TIMEOUT`] if the probe was abandoned.
         took: Duration,
     },
-    /// A transfer at full speed has ended.
+    /// A download that was not throttled has ended. It serves to measure the rate from its source.
     Downloaded {
         /// The peer that sent the data, or `None` for upstream.
         source: Option<NodeId>,
@@ -88,7 +88,7 @@ pub enum Input {
     ClientTraffic {
         /// The rate to all clients together.
         bytes_per_second: u64,
-        /// The number of clients for which the network held data back for the whole time.
+        /// The number of clients for which data was waiting on the network throughout that second.
         waiting_clients: usize,
     },
 
@@ -116,7 +116,7 @@ pub enum Input {
     },
     /// A client requested this key. This affects only the popularity counters.
     Requested(Key),
-    /// Like `Requested`, for several requests at once.
+    /// Clients requested a key several times. This has the effect of `times` inputs of `Requested`.
     RequestedOften {
         /// The requested key.
         key: Key,
@@ -142,7 +142,7 @@ pub enum Input {
         key: Key,
         /// The source that failed, if any.
         broken: Option<NodeId>,
-        /// What else is known about the object.
+        /// What the driver knows about the object besides its key, such as its size.
         details: LeaseDetails,
     },
     /// A leased download has made progress. Report this at least every 20 s, or other nodes stop waiting for the

@@ -19,7 +19,7 @@ use crate::wire::{Appended, BoundedBytes, BoundedVec, ExtendedVec};
 const COMPARE_INTERVAL: u64 = 10;
 /// The burst limit for sending member lists, in bytes. A limit is needed because at a cold start all lists differ.
 pub(super) const MEMBER_LIST_BURST_BYTES: usize = 256 << 10;
-const LISTS_PER_SECOND: usize = 64 << 10;
+const MEMBER_LIST_BYTES_PER_SECOND: usize = 64 << 10;
 /// The approximate encoded size of one member in a list, in bytes.
 const MEMBER_BYTES: usize = 80;
 /// How long the inventory of a departed node is kept in case the node returns.
@@ -28,7 +28,7 @@ const INVENTORY_RETENTION: Duration = Duration::from_secs(600);
 const REDIAL_DELAY: Duration = Duration::from_secs(5);
 /// If peers report higher incarnations of this node about three times within a minute, the node concludes that its
 /// private key was copied.
-const USURPED_MAX: u32 = 3 * REQUEST_WEIGHT;
+const HIGHER_INCARNATION_REPORTS_MAX: u32 = 3 * REQUEST_WEIGHT;
 
 impl Cluster {
     pub(super) fn peer_connected(
@@ -163,11 +163,11 @@ impl Cluster {
         }
     }
 
-    /// Handles a report of a higher incarnation of this node than the current one. Either the wall clock went back
-    /// before the node started, or another node has the same private key.
+    /// Handles a peer's report that this node has a higher incarnation than it really has. Either the wall clock went
+    /// back before the node started, or another node has the same private key.
     pub(super) fn handle_higher_incarnation(&mut self, incarnation: Incarnation) {
         self.usurped.add(self.now, REQUEST_WEIGHT);
-        if self.usurped.amount(self.now) >= USURPED_MAX {
+        if self.usurped.amount(self.now) >= HIGHER_INCARNATION_REPORTS_MAX {
             self.usurped = DecayingCounter::new(self.now);
             self.out.push(Output::DuplicateIdentity);
             return;
@@ -247,7 +247,7 @@ impl Cluster {
 
     fn send_member_list(&mut self, to: NodeId) {
         let bytes = (self.membership.known_count() + 1) * MEMBER_BYTES;
-        // A list that exceeds the burst limit is sent once the budget is full.
+        // A member list that is larger than the burst limit is sent once the whole burst is available.
         if self.lists < bytes.min(MEMBER_LIST_BURST_BYTES) {
             return;
         }
@@ -301,7 +301,7 @@ impl Cluster {
                     }
                 }
                 MembershipEvent::Up(contact) => self.member_up(contact),
-                MembershipEvent::Down(node, found_out) => self.member_down(node, found_out),
+                MembershipEvent::Down(node, detected_here) => self.member_down(node, detected_here),
                 MembershipEvent::Rejoined(incarnation) => {
                     self.schedule_head();
                     self.with_all_leases(|leases, context, _| leases.coordinators_changed(context.now));
@@ -326,13 +326,13 @@ impl Cluster {
         self.refresh_coordinator(node);
     }
 
-    fn member_down(&mut self, node: NodeId, found_out: bool) {
+    fn member_down(&mut self, node: NodeId, detected_here: bool) {
         if node == self.own {
             return;
         }
         self.departed.insert(node, self.now);
-        // If the node is still connected, it may only have been suspended or partitioned. Announce to it, so that it
-        // learns that it was declared dead.
+        // If the node is still connected, it may only have been suspended or partitioned. Send it a SWIM announcement,
+        // so that it learns that it was declared dead.
         let contact = self.membership.member_views().map(|view| view.contact).find(|contact| contact.node == node);
         if let Some(contact) = contact.filter(|_| self.peers.is_greeted(node)) {
             self.membership.peer_connected(self.now, contact);
@@ -342,7 +342,7 @@ impl Cluster {
         self.replication.member_gone(self.now, node);
         self.out.push(Output::MemberDown(node));
         self.refresh_coordinator(node);
-        if !found_out {
+        if !detected_here {
             return;
         }
         // Notify all peers directly, because gossip is slower and can miss some of them.
@@ -434,7 +434,7 @@ impl Cluster {
         for peer in self.peers.overdue_hellos(now) {
             self.disconnect(peer, PeerFault::Silent);
         }
-        self.lists = (self.lists + LISTS_PER_SECOND).min(MEMBER_LIST_BURST_BYTES);
+        self.lists = (self.lists + MEMBER_LIST_BYTES_PER_SECOND).min(MEMBER_LIST_BURST_BYTES);
         if self.ticks.is_multiple_of(COMPARE_INTERVAL) {
             let greeted: Vec<NodeId> = self.peers.greeted_peers().collect();
             self.random.pick(&greeted, 1).into_iter().for_each(|peer| self.send_hello(peer));

@@ -1,7 +1,8 @@
 //! Tracks this node's connections and the misbehaviour of its peers.
 //!
-//! There is one connection per peer. If both sides dial at the same time, both keep the connection dialled by the lower
-//! ID. Otherwise the newer connection wins, because the peer would not have dialled if the older one still worked.
+//! There is one connection per peer. If both nodes dial at the same time, both keep the connection dialled by the node
+//! with the lower ID. Otherwise the newer connection is kept, because the peer would not have dialled if the older
+//! connection still worked.
 
 use alloc::collections::BTreeMap;
 use core::net::SocketAddr;
@@ -15,7 +16,7 @@ use crate::time::Instant;
 
 /// The maximum number of concurrent connections.
 const CONNECTED_MAX: usize = 4096;
-/// The maximum number of peers whose offences are remembered.
+/// The maximum number of peers whose protocol violations are remembered.
 const OFFENDERS_MAX: usize = 4096;
 /// Two connections in opposite directions count as simultaneous if they are established within this time.
 const SIMULTANEOUS_WINDOW: Duration = Duration::from_secs(3);
@@ -32,7 +33,7 @@ const MESSAGE_BUDGET: u32 = 20_000;
 const BUDGET_PER_SECOND: u64 = 5_000;
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// All connections, and the offence records, which outlive connections.
+/// The connections to all peers, and the records of their protocol violations, which outlive the connections.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     peers: BTreeMap<NodeId, Peer>,
@@ -54,7 +55,8 @@ pub(super) struct Peer {
     has_sent_head: bool,
     budget: u32,
     budget_at: Instant,
-    /// The earliest time for the next flood report. A flood is reported at most once per second.
+    /// The earliest time at which the peer is reported again for exceeding its message rate limit. This happens at most
+    /// once per second.
     warn_at: Instant,
 }
 
@@ -113,7 +115,7 @@ impl Peers {
             return ConnectionDecision::Refuse(PeerFault::Spare);
         }
         let spare = old.connection;
-        // Carry the budget over, so that a peer cannot refill it by reconnecting.
+        // Keep the remaining message budget, so that a peer cannot reset its rate limit by reconnecting.
         *old = Peer { budget: old.budget, budget_at: old.budget_at, warn_at: old.warn_at, ..new };
         ConnectionDecision::Take(Some(spare))
     }
@@ -166,8 +168,9 @@ impl Peers {
         self.peers.get(&peer).is_some_and(|peer| peer.has_sent_head)
     }
 
-    /// Records a message, and charges its `cost` to the peer's budget. Returns whether the budget was sufficient, and
-    /// whether a flood should be reported. The caller drops the message if the budget was not sufficient.
+    /// Subtracts the `cost` of a message from the peer's message budget (its rate limit). Returns whether the budget
+    /// was sufficient, and whether to report the peer for flooding. The caller drops the message if the budget was not
+    /// sufficient.
     pub(super) fn charge_budget(&mut self, now: Instant, peer: NodeId, cost: u32) -> (bool, bool) {
         let Some(peer) = self.peers.get_mut(&peer) else {
             return (false, false);
@@ -189,7 +192,7 @@ impl Peers {
         (false, complain)
     }
 
-    /// Counts an offence. Returns true if the peer is now banned.
+    /// Counts a protocol violation by `peer`. Returns true if the peer is now banned.
     pub(super) fn record_offence(&mut self, now: Instant, peer: NodeId) -> bool {
         let Some(offender) = self.offender(now, peer) else {
             return false;
@@ -220,7 +223,7 @@ impl Peers {
         self.offenders.get(&peer).map(|offender| offender.banned_until).filter(|until| now < *until)
     }
 
-    /// Returns the total number of offences recorded for `peer`.
+    /// Returns the total number of protocol violations recorded for `peer`.
     pub(super) fn offence_count(&self, peer: NodeId) -> u64 {
         self.offenders.get(&peer).map_or(0, |offender| offender.total)
     }
@@ -231,7 +234,7 @@ impl Peers {
         self.peers.iter().filter(|(_, peer)| late(peer)).map(|(id, _)| *id).collect()
     }
 
-    /// Drops expired offence records. Calling this once per second is enough.
+    /// Drops the expired records of protocol violations. Calling this once per second is enough.
     pub(super) fn expire(&mut self, now: Instant) {
         let peers = &self.peers;
         self.offenders.retain(|id, offender| {

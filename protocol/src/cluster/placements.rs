@@ -22,9 +22,9 @@ pub(super) struct Placements {
 }
 
 impl Cluster {
-    /// Like [`Self::nodes_by_load`], but for a client that is being set up and will keep its first node for a long
-    /// time. The current load is therefore ignored. Every node gets about the same number of clients, and a returning
-    /// client keeps its node.
+    /// Returns the nodes to offer to a client that is being set up, with the client's assigned node first. Unlike
+    /// [`Self::nodes_by_load`], this ignores the current load, because the client will keep its first node for a long
+    /// time. Every node gets about the same number of clients, and a returning client keeps its node.
     pub fn nodes_for_new_client(&mut self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = without_load(self.nodes_for_clients());
         let ids: Vec<NodeId> = nodes.iter().map(|(node, _)| *node).collect();
@@ -35,9 +35,9 @@ impl Cluster {
 }
 
 impl Placements {
-    /// Returns the index in `nodes` of the node for `client`. A client keeps its previous node unless another has at
-    /// least two clients fewer. Otherwise it gets the first node with the fewest clients, searching from index
-    /// `node_index_for`.
+    /// Assigns a node to `client`, and returns its index in `nodes`. The client keeps its previous node unless another
+    /// node has at least two clients fewer. Otherwise the client gets the first node with the fewest clients, searching
+    /// from index `turn`.
     pub(super) fn place(&mut self, client: u64, nodes: &[NodeId], turn: usize) -> usize {
         let clients = |place: usize| self.clients.get(&nodes[place]).copied().unwrap_or(0);
         let in_turn = (turn..nodes.len()).chain(0..turn);

@@ -34,8 +34,8 @@ impl Profile {
         BoundedBytes::truncated(self.name.as_bytes())
     }
 
-    /// Returns the client address of a node that peers reach at `address`. The port is the same unless the profile
-    /// specifies another.
+    /// Returns the address at which a node serves clients, given the `address` at which peers reach it. The port is the
+    /// same unless the profile has a separate client port.
     pub(super) fn client_address(&self, mut address: SocketAddr) -> SocketAddr {
         if self.client_port != 0 {
             address.set_port(self.client_port);

@@ -16,7 +16,7 @@ use crate::rendezvous::coordinator;
 
 /// An object read from a peer is cached locally if its recent local request count reaches this, in units of
 /// [`REQUEST_WEIGHT`].
-const WORTH_KEEPING: u32 = 4 * REQUEST_WEIGHT;
+const KEEP_LOCALLY_DEMAND: u32 = 4 * REQUEST_WEIGHT;
 /// Loads are compared in steps of this size. With finer steps, all clients would be sent to the same node.
 const LOAD_STEP: u8 = 32;
 /// How long a peer's report of its most requested packages stays valid.
@@ -83,7 +83,7 @@ impl Cluster {
         let (sources, mut others) = (self.rank(key, near), self.rank(key, elsewhere));
         others.sort_by_cached_key(|source| self.zones.upstream_instead_of(source.peer).is_some());
         let far_sources = [self.rank(key, in_parent), others].concat();
-        let wanted = self.replication.local_popularity().amount(self.now, &key) >= WORTH_KEEPING;
+        let wanted = self.replication.local_popularity().amount(self.now, &key) >= KEEP_LOCALLY_DEMAND;
         // Keep the object if only one peer has it, because that peer can evict it or leave at any time.
         let keep = wanted || sources.len() < 2;
         FetchPlan { sources, far_sources, keep }
@@ -105,20 +105,22 @@ impl Cluster {
 
     /// Returns how many other live nodes probably have `key`, not counting draining nodes.
     pub fn copies_elsewhere(&self, key: Key) -> usize {
-        self.staying_holders(key).count()
+        self.non_draining_holders(key).count()
     }
 
-    /// Like [`Self::copies_elsewhere`], but counts only this zone. Eviction uses this to remove duplicates first.
+    /// Returns how many other live nodes of this zone probably have `key`, not counting draining nodes. Eviction uses
+    /// this to remove duplicates first.
     pub fn copies_nearby(&self, key: Key) -> usize {
-        self.staying_holders(key).filter(|peer| !self.is_far(*peer)).count()
+        self.non_draining_holders(key).filter(|peer| !self.is_far(*peer)).count()
     }
 
     /// Returns whether this node would get `key` from another node instead of upstream.
     pub fn is_available_from_peers(&self, key: Key) -> bool {
-        self.staying_holders(key).any(|peer| self.zones.upstream_instead_of(peer).is_none())
+        self.non_draining_holders(key).any(|peer| self.zones.upstream_instead_of(peer).is_none())
     }
 
-    /// Returns whether this node should be the first to prefetch `key`. A zone with a parent leaves that to the parent.
+    /// Returns whether this node should be the first to prefetch `key`. The result is false in a zone that has a parent
+    /// zone, because the parent zone prefetches.
     pub fn should_prefetch(&self, key: Key) -> bool {
         let coordinator = coordinator(key, self.coordinators_in(self.first_scope()).iter().copied());
         !self.zones.view.has_parent() && coordinator.is_none_or(|node| node == self.own)
@@ -128,10 +130,10 @@ impl Cluster {
     /// holder that is, so two nodes that free space at the same time do not both evict the object.
     pub fn is_spare(&self, key: Key) -> bool {
         let own = (affinity(self.own, key), self.own);
-        self.staying_holders(key).any(|peer| !self.is_far(peer) && (affinity(peer, key), peer) > own)
+        self.non_draining_holders(key).any(|peer| !self.is_far(peer) && (affinity(peer, key), peer) > own)
     }
 
-    fn staying_holders(&self, key: Key) -> impl Iterator<Item = NodeId> {
+    fn non_draining_holders(&self, key: Key) -> impl Iterator<Item = NodeId> {
         let stays = |peer: &NodeId| self.heads.get(*peer).is_some_and(|head| !head.draining);
         self.replicas.holders(key.short_hash()).filter(|peer| self.is_live(*peer)).filter(stays)
     }
@@ -173,9 +175,9 @@ impl Cluster {
         self.profiles.get(&node).map(|profile| &*profile.name).filter(|name| !name.is_empty())
     }
 
-    /// Returns the nodes to offer to a client, least loaded first, each with its client address. The list has all live
-    /// nodes that are not draining, including this one. `client` is any number that identifies the client; it rotates
-    /// the order of nodes with similar load.
+    /// Returns the nodes to offer to a client, least loaded first, each with the address at which it serves clients.
+    /// The list has all live nodes that are not draining, including this node. `client` is any number that identifies
+    /// the client, and rotates the order of nodes with similar load.
     pub fn nodes_by_load(&self, client: u64) -> Vec<(NodeId, Option<SocketAddr>)> {
         let mut nodes = self.nodes_for_clients();
         nodes.sort_by_key(|(load, ..)| *load / LOAD_STEP);
@@ -185,7 +187,7 @@ impl Cluster {
         without_load(nodes)
     }
 
-    /// Returns the nodes that can serve clients, each with its load and client address, ordered by ID.
+    /// Returns the nodes that can serve clients, ordered by ID, each with its load and its address for clients.
     pub(super) fn nodes_for_clients(&self) -> Vec<(u8, NodeId, Option<SocketAddr>)> {
         let stays = |node: NodeId| self.heads.get(node).is_none_or(|head| !head.draining);
         let others = self

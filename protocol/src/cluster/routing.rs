@@ -1,11 +1,11 @@
 //! Takes a lease request through its stages, until the driver knows where to read the content.
 //!
-//! In a site with one zone, the only stage is the site's lease. Otherwise a node first requests its zone's lease, and
-//! only the holder of that lease looks further: at the other zones, and then at the site's lease.
+//! In a site with one zone, the only stage is the site's lease. Otherwise a node first requests its zone's lease. Only
+//! the holder of that lease then looks for the content in other zones, and finally requests the site's lease.
 //!
-//! A node that knows the content's digest also requests the lease for its URL, in parallel with each lease request.
-//! This finds a node that is downloading the same file without knowing the digest, and leads later such nodes to this
-//! download.
+//! A node that knows the content's digest also requests the lease for the content's URL (the alias), in parallel with
+//! each lease request. This finds a node that is downloading the same file without knowing the digest. It also directs
+//! later nodes that know only the URL to this download.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -19,7 +19,7 @@ use crate::output::Output;
 use crate::time::Instant;
 use crate::zones::{LeaseDetails, Route};
 
-/// Timeout for the response to the request for a URL. Without a response, the download goes ahead.
+/// Timeout for the additional lease request for the content's URL. Without a response, the download goes ahead.
 const ALIAS_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A lease request that has no response yet.
@@ -28,7 +28,7 @@ pub(super) struct LeaseRequest {
     details: LeaseDetails,
     /// The source that has just failed.
     broken: Option<NodeId>,
-    /// The lease that is being requested.
+    /// Whether the zone's lease or the site's lease is being requested.
     scope: Scope,
     /// Whether this node already holds the zone's lease.
     has_zone_lease: bool,
@@ -57,7 +57,7 @@ impl LeaseRequest {
 }
 
 impl Cluster {
-    /// Starts a lease request. A request for a key that already has one shares its response.
+    /// Starts a lease request for `key`, unless a request for that key is pending. One response then serves both.
     pub(super) fn request_lease(&mut self, key: Key, broken: Option<NodeId>, details: LeaseDetails) {
         if self.lease_requests.contains_key(&key) {
             return;
@@ -67,7 +67,7 @@ impl Cluster {
         self.request_in_scope(key, LeaseRequest { details, broken, scope, has_zone_lease: false, grant: None, alias });
     }
 
-    /// Returns the lease that a download needs first.
+    /// Returns which lease a download requests first: the zone's in a site with several zones, otherwise the site's.
     pub(super) fn first_scope(&self) -> Scope {
         if self.zones.view.has_far_zones() { Scope::Zone } else { Scope::Site }
     }
@@ -105,7 +105,8 @@ impl Cluster {
                     until: self.now + ALIAS_TIMEOUT.max(self.response_time(coordinator)),
                 }
             }
-            // A coordinator of an earlier version would not respond. It learns of the download from the renewals.
+            // A coordinator that runs an earlier imirror version would not respond. It learns of the download from the
+            // lease renewals.
             _ => AliasState::Answered(None),
         }
     }
@@ -140,7 +141,7 @@ impl Cluster {
         }
     }
 
-    /// Releases all leases for `key`, and cancels a request for them.
+    /// Releases this node's zone and site leases for `key`, and cancels any pending lease request for `key`.
     pub(super) fn release_leases(&mut self, key: Key, stored: bool) {
         self.lease_requests.remove(&key);
         self.with_all_leases(|leases, context, out| leases.end_download(context, key, stored, out));
@@ -151,7 +152,7 @@ impl Cluster {
         self.with_leases(Scope::Site, &action);
     }
 
-    /// Runs `action` on the leases of `scope`, and takes the requests that it resolves to their next stage.
+    /// Runs `action` on the leases of `scope`, and continues the lease requests for which `action` produced a response.
     pub(super) fn with_leases<T>(
         &mut self,
         scope: Scope,
@@ -188,7 +189,8 @@ impl Cluster {
         }
     }
 
-    /// Takes a request to its next stage, once its lease is granted and the request for its URL is answered.
+    /// Takes the lease request for `key` to its next stage, once the lease is granted and the additional lease request
+    /// for the content's URL has a response.
     fn continue_request(&mut self, key: Key) {
         let Some(&request) = self.lease_requests.get(&key) else { return };
         let (Some(shared), AliasState::Answered(fetcher)) = (request.grant, request.alias) else { return };

@@ -53,11 +53,11 @@ impl Cluster {
             return;
         }
         if let Ok((Some(Message::Hello(hello)), _)) = Message::decode(bytes) {
-            self.handle_recognised(hello.incarnation);
+            self.handle_own_identity_hello(hello.incarnation);
         }
     }
 
-    fn handle_recognised(&mut self, incarnation: Incarnation) {
+    fn handle_own_identity_hello(&mut self, incarnation: Incarnation) {
         if incarnation == self.membership.own_contact().incarnation {
             for reflection in core::mem::take(&mut self.self_connections.open) {
                 reflection.address.into_iter().for_each(|address| self.dialling.mark_own(address));

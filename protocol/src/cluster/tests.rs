@@ -64,7 +64,7 @@ fn bye_message_is_reported_as_goodbye() {
 }
 
 #[test]
-fn single_node_decides_immediately() {
+fn node_without_peers_grants_leases_and_revalidations_immediately() {
     let mut cluster = lone_cluster();
     cluster.handle(at(0), Input::RequestLease { key: KEY, broken: None, details: LeaseDetails::default() });
     cluster.handle(at(0), Input::QueryFreshness { key: KEY, age: Duration::ZERO });

@@ -16,17 +16,20 @@ use crate::zones::{Path, Zones, is_outdated};
 
 /// The minimum interval between two zone reports of this node. Each report goes to all peers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The view is recomputed at this interval in seconds even if nothing has changed, because rates expire.
+/// The interval in seconds at which the zones are recomputed even if nothing has changed, because measured rates
+/// expire.
 const REFRESH_INTERVAL: u64 = 60;
-/// No node can detect a failure faster than this, so a peer that was heard within this time has not been found dead.
-const JUST_HEARD: Duration = Duration::from_secs(1);
+/// A report of a peer's death is doubtful if a message from the peer arrived within this time, because no node can
+/// detect a failure this fast.
+const FAILURE_DETECTION_TIME_MIN: Duration = Duration::from_secs(1);
 
 /// A node's zone and capacity, as this node sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeDetails {
     /// The node's ID.
     pub node: NodeId,
-    /// The name of the node's zone: the configured name, or else the first node name in that zone. It is never empty.
+    /// The name of the node's zone: the configured name, or else the alphabetically first node name in that zone. It is
+    /// never empty.
     pub zone: String,
     /// Whether the node is in this node's zone.
     pub is_near: bool,
@@ -102,8 +105,8 @@ impl Cluster {
         self.zones.detour(key)
     }
 
-    /// Returns whether downloads from upstream cross a link to another zone that is busy, in which case background
-    /// downloads should wait.
+    /// Returns whether downloads from upstream cross a busy link to another zone, in which case background downloads
+    /// should wait.
     pub fn is_link_to_upstream_busy(&self) -> bool {
         self.zones.is_link_to_upstream_busy()
     }
@@ -137,7 +140,7 @@ impl Cluster {
         self.share_measurement(peer, measurement);
     }
 
-    /// Records a measurement of the link to `peer` that this node or a neighbour has made.
+    /// Records a measurement of the link to `peer`, made by this node or by another node of its zone.
     pub(super) fn record_measurement(&mut self, peer: NodeId, measurement: Measurement) {
         for moved in self.zones.record_measurement(self.now, peer, measurement) {
             self.update_response_time(moved);
@@ -145,7 +148,8 @@ impl Cluster {
         self.schedule_zone_refresh();
     }
 
-    /// Sends a measurement to the nodes that use the same link: a rate to the zone, and a probe to the subnet.
+    /// Sends a measurement to the nodes that use the same link. A rate goes to the nodes of this zone, and a probe
+    /// result to the nodes of this subnet.
     fn share_measurement(&mut self, peer: NodeId, measurement: Measurement) {
         let zones = &self.zones;
         let uses_link = |node: &NodeId| match measurement {
@@ -163,12 +167,12 @@ impl Cluster {
         }
     }
 
-    /// Schedules a refresh of the view. Changes are batched, because a refresh visits all peers.
+    /// Schedules a recomputation of the zones. Changes are batched, because a recomputation visits all peers.
     pub(super) fn schedule_zone_refresh(&mut self) {
         self.zones_due_at = self.zones_due_at.or(Some(self.now.max(self.zones_refreshed_at + RECHECK_INTERVAL)));
     }
 
-    /// Brings the view up to date if anything has changed.
+    /// Regroups the peers into zones if anything has changed.
     pub(super) fn refresh_zones(&mut self) {
         if self.zones_due_at.take().is_none() {
             return;
@@ -226,5 +230,5 @@ pub(super) fn is_credible_witness(peers: &Peers, zones: &Zones, now: Instant, wi
     let Some(peer) = peers.get(node).filter(|_| witness != node) else { return true };
     let zone = |node| zones.report(node).filter(|_| zones.is_far(node)).map(|report| &report.zone);
     let is_close = !zones.is_far(witness) || zone(witness).is_some_and(|name| Some(name) == zone(node));
-    is_close && now.since(peer.heard_at) >= JUST_HEARD
+    is_close && now.since(peer.heard_at) >= FAILURE_DETECTION_TIME_MIN
 }

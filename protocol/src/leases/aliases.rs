@@ -1,8 +1,8 @@
 //! Leases for the URL of content that is requested by its digest.
 //!
-//! Every node that requests the digest also requests the URL, before it knows whether it will download the content or
-//! follow another node. Such a lease is provisional: nodes that know only the URL follow it, but nodes that know the
-//! digest do not, because two of them could then wait for each other.
+//! Every node that requests a lease for the digest also requests a lease for the URL, before it knows whether it will
+//! download the content or read it from another node. The lease for the URL is provisional. Nodes that know only the
+//! URL read from its holder, but nodes that know the digest do not, because two of them could then wait for each other.
 
 use super::{LeaseContext, LeasedDownload, Leases};
 use crate::identity::{Key, NodeId};
@@ -10,13 +10,13 @@ use crate::outbox::Outbox;
 use crate::time::Instant;
 
 impl Leases {
-    /// Returns the responsive coordinator for `key`.
+    /// Returns the coordinator for `key`, skipping nodes that were recently unresponsive.
     pub(crate) fn coordinator_for(&self, context: &LeaseContext<'_>, key: Key) -> Option<NodeId> {
         context.coordinators(key, &self.silent_until).0
     }
 
-    /// Decides, as coordinator, the request for a URL by a node that knows the digest. Returns the node that is
-    /// downloading the URL, if there is another one.
+    /// Decides, as coordinator, a lease request for a URL from a node that knows the content's digest. Returns the node
+    /// that is downloading the URL, if that is not the requester.
     pub(crate) fn decide_alias(&mut self, now: Instant, requester: NodeId, alias: Key) -> Option<NodeId> {
         let Some(download) = self.downloads.get(&alias).filter(|download| now < download.until) else {
             self.add_download(alias, LeasedDownload { is_provisional: true, ..LeasedDownload::new(requester, now) });

@@ -63,7 +63,8 @@ impl RelayTree {
         source
     }
 
-    /// Removes a node that is gone or has failed as a source. Its followers request a new source themselves.
+    /// Removes a node that is gone or has failed as a source. The nodes that read from it request a new source
+    /// themselves.
     pub(super) fn remove(&mut self, node: NodeId) {
         self.detach(node);
         self.nodes.remove(&node);

@@ -1,7 +1,8 @@
-//! Gives suspected members a direct chance to respond, and screens reports of dead members.
+//! Pings the members that are suspected of being down, and checks peers' reports of dead members before accepting them.
 //!
-//! SWIM alone declares a member dead unless its refutation arrives by gossip in time. Across a congested link it often
-//! does not. A suspected member is therefore pinged directly, and any message from it clears the suspicion.
+//! SWIM alone declares a member dead unless the member's refutation arrives by gossip in time. Across a congested link,
+//! the refutation is often late. A suspected member is therefore pinged directly, and any message from the member
+//! clears the suspicion.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -29,11 +30,11 @@ pub(super) struct Suspects {
 struct Suspect {
     contact: Contact,
     since: Instant,
-    /// When a peer's report of the member's death is accepted, if there is such a report.
+    /// When the member is declared dead unless it responds. This is set only if a peer has reported its death.
     down_at: Option<Instant>,
 }
 
-/// The next step for a suspect.
+/// The next step for a member that is suspected of being down.
 pub(super) enum SuspectAction {
     Ping(Contact),
     DeclareDown(Contact),
@@ -93,7 +94,7 @@ pub(super) fn reported_deaths(packet: &[u8]) -> Vec<(Contact, usize)> {
     if PacketCodec.decode_header(&mut rest).is_err() {
         return deaths;
     }
-    // Skip the number of entries. Nothing follows the last one.
+    // Skip the two bytes with the number of entries. The entries run to the end of the packet.
     rest = rest.get(2..).unwrap_or_default();
     while let Ok(member) = PacketCodec.decode_member(&mut rest) {
         if member.state() == foca::State::Down {

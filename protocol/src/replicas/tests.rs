@@ -1,4 +1,4 @@
-//! Tests of a mirror against the inventory that it copies, using the real protocol messages.
+//! Tests of a replica against the inventory that it copies, using the real protocol messages.
 
 use super::*;
 use crate::inventory::Inventory;
@@ -40,7 +40,7 @@ impl Pair {
         }
     }
 
-    /// Runs the mirror until it sends no more requests. Returns the number of requests sent.
+    /// Responds to the replica's requests until it sends no more. Returns the number of requests sent.
     fn settle(&mut self) -> usize {
         let head = (self.owner.epoch(), self.owner.sequence(), self.owner.count());
         self.mirrors.handle_announcement(self.now, OWNER, head, &mut self.random);
@@ -98,7 +98,7 @@ fn replica_follows_its_owners_inventory() {
 }
 
 #[test]
-fn mirror_behind_the_log_is_fetched_again() {
+fn replica_older_than_the_change_log_is_fetched_again() {
     let mut pair = Pair::new(2);
     pair.add(10);
     pair.settle();
@@ -119,7 +119,7 @@ fn changes_between_pages_are_applied_once() {
 }
 
 #[test]
-fn an_owner_that_restarts_is_followed_again() {
+fn replica_is_fetched_again_after_its_owner_restarts() {
     let mut pair = Pair::new(3);
     pair.add(3_000);
     pair.settle();
@@ -145,7 +145,7 @@ fn an_audit_finds_and_repairs_a_damaged_page() {
 }
 
 #[test]
-fn inventory_over_the_memory_limit_is_not_mirrored() {
+fn inventory_over_the_memory_limit_is_not_replicated() {
     let mut pair = Pair::new(5);
     pair.mirrors.bytes_max = 1000;
     pair.add(5_000);

@@ -9,7 +9,7 @@ use super::*;
 const HEDGE_DELAY: Duration = Duration::from_millis(200);
 const MIB: u64 = 1 << 20;
 /// The simulated driver drops a peer that sends nothing for this long.
-const GIVEN_UP: Duration = Duration::from_secs(3);
+const SILENT_PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn peer(number: u8) -> NodeId {
     NodeId([number; 16])
@@ -215,7 +215,7 @@ fn simulate(conducts: &[PeerBehaviour], size: u64) -> SimulationResult {
         let mut gone = Vec::new();
         for each in &mut sending {
             let stats = &conducts[each.peer];
-            if sent[each.peer] >= stats.fails_after || at(now).since(at(each.last)) >= GIVEN_UP {
+            if sent[each.peer] >= stats.fails_after || at(now).since(at(each.last)) >= SILENT_PEER_TIMEOUT {
                 gone.push(each.id);
                 continue;
             }

@@ -95,7 +95,7 @@ fn frames_round_trip_and_tolerate_later_fields_and_kinds() {
 }
 
 #[test]
-fn a_piece_can_be_sent_without_a_copy() {
+fn piece_frame_can_be_sent_without_copying_its_data() {
     for length in [0, 1, 127, 128, 16_383, 16_384, PIECE_MAX] {
         let (piece, head) = (vec![7; length], piece_head(length));
         assert_eq!(ResponseFrame::Piece(piece.clone()).encode(), Ok([&head, &piece[..]].concat()), "{length}");
@@ -124,13 +124,13 @@ fn values_over_their_limits_are_refused() {
 }
 
 #[test]
-fn the_longest_request_is_within_its_bound() {
+fn longest_object_request_fits_its_size_limit() {
     let spans = BoundedVec::truncated([Span { start: u64::MAX, end: u64::MAX }; SPANS_MAX]);
     let get = GetRequest { spans, ..get() };
     assert_eq!(GetRequest::decode(&get.encode()), Ok(Some(get)));
 }
 
-fn near_a_group() -> impl Strategy<Value = u64> {
+fn offset_near_group_boundary() -> impl Strategy<Value = u64> {
     (0u64..5, 0u64..5).prop_map(|(groups, more)| (groups * GROUP_BYTES + more).saturating_sub(2))
 }
 
@@ -144,7 +144,8 @@ proptest! {
 
     #[test]
     fn a_group_is_sent_if_and_only_if_a_byte_of_it_is_wanted(
-        spans in prop::collection::vec((near_a_group(), near_a_group()), 1..SPANS_MAX), size in near_a_group(),
+        spans in prop::collection::vec((offset_near_group_boundary(), offset_near_group_boundary()), 1..SPANS_MAX),
+        size in offset_near_group_boundary(),
     ) {
         let spans: Vec<_> = spans.into_iter().map(|(start, end)| Span { start, end }).collect();
         let groups = groups_of(&spans, size);

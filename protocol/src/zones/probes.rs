@@ -1,7 +1,8 @@
 //! Decides when to probe another subnet, and whether the link to it is fast.
 //!
-//! A short round trip does not prove that a peer is near: a leased line across the street has one too. The node
-//! therefore times a small transfer. One result stands for the whole subnet, and neighbours share their results.
+//! A short round trip does not prove that a peer is in the same zone: a leased line across the street also has a short
+//! round trip. The node therefore times a small transfer, called a probe. One result applies to the peer's whole
+//! subnet, and nodes that use the same link share their results.
 
 use alloc::collections::BTreeMap;
 use core::net::IpAddr;
@@ -11,14 +12,16 @@ use crate::time::Instant;
 
 /// The size of a probe, in bytes.
 pub const PROBE_BYTES: usize = 256 * 1024;
-/// The driver abandons a probe after this time, because the result is then certain.
+/// The driver abandons a probe after this time, because the link is then certain to count as slow.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// The longest transfer time on a fast link, which corresponds to 140 Mbit/s. A link of 100 Mbit/s is thin.
+/// The longest transfer time of a probe on a fast link, which corresponds to 140 Mbit/s. A link of 100 Mbit/s is thin,
+/// that is, too slow for both ends to be in one zone.
 const FAST_TRANSFER: Duration = Duration::from_millis(15);
 /// The number of round trips that the request and the slow start add to the transfer time.
 const STARTUP_ROUND_TRIPS: u32 = 3;
-/// A link that was fast counts as thin after this many slow probes in a row. Other traffic can slow down a single one.
+/// A link that was fast counts as thin after this many slow probes in a row, because other traffic can slow down a
+/// single probe.
 const FAILURES_MAX: u32 = 3;
 const INTERVAL: Duration = Duration::from_secs(3600);
 /// The minimum time between two probes of this node, and the first delay before a slow probe is repeated.
@@ -52,13 +55,14 @@ struct ProbeHistory {
     due_at: Instant,
 }
 
-/// Returns whether a probe that took `took` proves a fast link, given the least round trip on that link.
+/// Returns whether a probe that took `took` proves a fast link, given the minimum round-trip time on that link.
 pub(super) fn is_fast(took: Duration, round_trip: Duration) -> bool {
     took <= FAST_TRANSFER + round_trip.saturating_mul(STARTUP_ROUND_TRIPS)
 }
 
 impl Probes {
-    /// Returns whether the link to `subnet` is thin, or `None` if it has not been probed.
+    /// Returns whether the link to `subnet` is too slow for both ends to be in one zone, or `None` if the link has not
+    /// been probed.
     pub(super) fn is_thin(&self, subnet: Subnet) -> Option<bool> {
         let tolerated = |history: &ProbeHistory| if history.was_ever_fast { FAILURES_MAX } else { 1 };
         self.subnets.get(&subnet).map(|history| history.failures >= tolerated(history))

@@ -12,7 +12,8 @@ const PERIOD: Duration = Duration::from_secs(12 * 3600);
 /// The number of recent downloads that can contribute to one measurement.
 const DOWNLOADS_MAX: usize = 32;
 
-/// The best rate of the last day. A slow server or competing traffic lowers single measurements, but not the best one.
+/// The highest transfer rate of the last day. A slow server or competing traffic lowers single measurements, but not
+/// the highest.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BestRate {
     /// The best rates of the period `period` and of the one before it, or zero if there was no measurement.
@@ -43,7 +44,7 @@ fn period_of(now: Instant) -> u64 {
     now.since(Instant::default()).as_secs() / PERIOD.as_secs()
 }
 
-/// Adds up the downloads that shared one link.
+/// Measures the rate of a link by adding up the downloads that shared it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RateMeter {
     /// The start and the size of each recent download, in order of completion.

@@ -80,7 +80,8 @@ impl Zones {
         let has_parent_failed = broken
             .is_some_and(|broken| self.is_in_parent_zone(broken) && holders.iter().all(|(peer, _)| *peer != broken));
         let holder = holders.iter().copied().find(|(peer, _)| Some(*peer) != broken);
-        // A neighbour of an earlier version coordinates only through the site's lease, which a delegation would bypass.
+        // A node of this zone that runs an earlier imirror version uses only the site's lease, which a delegation to
+        // the parent zone would bypass.
         let can_delegate = details.can_delegate && !has_parent_failed && !self.view.has_legacy_neighbour;
         let parent = self.parent().filter(|_| can_delegate);
         let parent = parent.and_then(|zone| coordinator(key, zone.delegates().filter(|peer| Some(*peer) != broken)));
@@ -88,7 +89,9 @@ impl Zones {
             (Some((peer, key)), _) if self.is_in_parent_zone(peer) => Some(Route::FarHolder { peer, key }),
             // Reading from a sibling zone would send the content over that zone's link a second time.
             (_, Some(parent)) => Some(Route::Parent(parent)),
-            (Some((peer, _)), None) if self.starts_measuring(now, peer, details) => Some(Route::MeasureUpstream),
+            (Some((peer, _)), None) if self.starts_measuring_upstream(now, peer, details) => {
+                Some(Route::MeasureUpstream)
+            }
             (Some((peer, key)), None) => Some(self.upstream_instead_of(peer).unwrap_or(Route::FarHolder { peer, key })),
             (None, None) => None,
         }
@@ -108,9 +111,10 @@ impl Zones {
         coordinator(key, self.parent().or(best)?.delegates())
     }
 
-    /// Returns whether to measure the rate from upstream with this download. A zone that is always the second to need a
-    /// file would otherwise never find out that its own uplink is faster than the link to `holder`.
-    fn starts_measuring(&mut self, now: Instant, holder: NodeId, details: LeaseDetails) -> bool {
+    /// Returns whether this download should go to upstream in order to measure the rate from there. If another zone
+    /// always gets each file first, this zone would otherwise never find out that its own uplink is faster than the
+    /// link to `holder`.
+    fn starts_measuring_upstream(&mut self, now: Instant, holder: NodeId, details: LeaseDetails) -> bool {
         let is_needed = self.view.own.upstream_rate.is_none() && self.link_rate(holder).is_some();
         let is_large = details.size.is_some_and(|size| size >= SAMPLE_BYTES + SAMPLE_BYTES / 4);
         let starts = is_needed && is_large && now >= self.measure_at;

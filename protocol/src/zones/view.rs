@@ -9,10 +9,11 @@ use super::{Peer, Zones};
 use crate::identity::NodeId;
 use crate::time::Instant;
 
-/// Revalidations are shared with zones up to this round trip away. A longer one would delay every metadata request.
+/// Revalidations are shared with zones up to this round-trip time away. A longer round trip would delay every metadata
+/// request.
 const REVALIDATION_ROUND_TRIP_MAX: Duration = Duration::from_millis(25);
 
-/// The zones as this node sees them. It covers only the nodes that can be coordinators.
+/// The zones as this node sees them. The view includes only the nodes that can be coordinators.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ZoneView {
     /// The name of this node's zone.
@@ -25,7 +26,7 @@ pub(crate) struct ZoneView {
     pub(crate) coordinators: Vec<NodeId>,
     /// The nodes that coordinate this node's revalidations.
     pub(crate) revalidation_coordinators: Vec<NodeId>,
-    /// Whether this zone has a node of a version without zones.
+    /// Whether a node of this zone runs an imirror version without zones.
     pub(super) has_legacy_neighbour: bool,
 }
 
@@ -60,15 +61,17 @@ impl Zone {
         self.members.iter().filter(|(_, supports_zones)| *supports_zones).map(|(node, _)| *node)
     }
 
-    /// Returns whether a zone with this rate from upstream should read content that this zone has. That saves uplink
-    /// traffic, so it may take up to three times as long. An unknown link is tried, which measures it.
+    /// Returns whether a zone whose rate from upstream is `upstream_rate` should read content from this zone instead of
+    /// from upstream. Reading from this zone saves uplink traffic, so it may take up to three times as long. A link
+    /// with an unknown rate is used, so that its rate gets measured.
     pub(super) fn is_worth_reading(&self, upstream_rate: Option<u64>) -> bool {
         upstream_rate.zip(self.link_rate).is_none_or(|(upstream, link)| upstream / 3 <= link)
     }
 
-    /// Returns whether a zone with this rate from upstream should download through this zone. That is the case if this
-    /// zone has a clearly better uplink, and the link to it is about as fast as a direct download. The direct download
-    /// then probably uses the same link. Rates rise from each zone to its parent, so parents cannot form a loop.
+    /// Returns whether a zone whose rate from upstream is `upstream_rate` should download through this zone. That is
+    /// the case if this zone has a clearly better uplink, and the link to this zone is about as fast as a direct
+    /// download. The direct download then probably uses the same link. Rates rise from each zone to its parent, so
+    /// parents cannot form a loop.
     fn can_be_parent(&self, upstream_rate: u64) -> bool {
         self.upstream_rate.is_some_and(|theirs| theirs / 3 >= upstream_rate / 2 && theirs > upstream_rate)
             && self.link_rate.is_none_or(|link| upstream_rate / 2 <= link)
@@ -132,8 +135,8 @@ impl Zones {
         self.view = view;
     }
 
-    /// Returns the configured name of this node's zone, or else one that a neighbour has configured, or else the first
-    /// node name in the zone.
+    /// Returns the name of this node's zone: the name configured on this node, or else a name configured on another
+    /// node of the zone, or else the alphabetically first node name in the zone.
     fn name_zone<'a>(&self, zone: &Zone, name_of: impl Fn(NodeId) -> Option<&'a str>) -> String {
         let nodes = || zone.members.iter().map(|(node, _)| *node).chain([self.own]);
         let configured = || nodes().filter_map(|node| self.peers.get(&node)?.configured_zone()).min();

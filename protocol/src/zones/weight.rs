@@ -5,13 +5,14 @@ use crate::time::Instant;
 
 /// The assumed speed of an interface that reports none, such as a virtual or wireless one, in Mbit/s.
 const UNKNOWN_SPEED: u32 = 1000;
-/// With data waiting for this many clients at once, the bottleneck is more likely the node's link than theirs.
+/// The node counts as saturated if data is waiting for this many clients at once, because the bottleneck is then more
+/// likely the node's link than the clients' links.
 const WAITING_CLIENTS_MIN: usize = 3;
 
 /// The speed of this node's interface, and the rates that the node has reached.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Capacity {
-    /// In Mbit/s.
+    /// The speed of this node's network interface in Mbit/s, if the interface reports one.
     pub(crate) interface_speed: Option<u32>,
     sent: BestRate,
     sent_while_saturated: BestRate,
@@ -19,7 +20,7 @@ pub(crate) struct Capacity {
 
 impl Capacity {
     /// Records the rate at which the node sent to clients during the last interval, and the number of clients for which
-    /// the network held data back throughout that interval.
+    /// data was waiting on the network throughout that interval.
     pub(crate) fn record(&mut self, now: Instant, bytes_per_second: u64, waiting_clients: usize) {
         self.sent.record(now, bytes_per_second);
         if waiting_clients >= WAITING_CLIENTS_MIN {

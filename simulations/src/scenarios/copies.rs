@@ -137,7 +137,7 @@ impl ScenarioRun {
         self.world.nodes[node].cluster.as_ref().is_some_and(|cluster| cluster.copies_elsewhere(key) > 0)
     }
 
-    /// Sends a client request to the first node in the list that a random node provides.
+    /// Asks a random node for its node list, as a client would, and requests `wanted` from the first node in that list.
     fn send_client_request(&mut self, wanted: Key) {
         let seed = self.rng.next();
         let Some(first) = self.any_running() else { return };

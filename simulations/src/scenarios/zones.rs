@@ -42,7 +42,7 @@ pub fn zones(nodes: usize, seed: u64) -> Outcome {
     }
     download(&mut run, all.iter().map(|node| (*node, objects[2])));
 
-    // The round trip jumps to 600 ms, and the nodes' estimates follow only after two seconds.
+    // The round-trip time jumps to 600 ms, and the nodes' estimates of it are updated only after two seconds.
     (1..count).step_by(2).for_each(|zone| run.world.congest(zone, 300 * MILLI, 20_000));
     run.world.run(Duration::from_secs(2));
     run.world.report_paths();
@@ -58,7 +58,7 @@ pub fn zones(nodes: usize, seed: u64) -> Outcome {
         ("most copies from upstream", upstream, 1.0),
         ("most copies over a thin link", link, 1.0),
         ("false deaths", run.world.false_deaths as f64, 0.0),
-        ("nodes with a wrong view of the zones", wrong_views(&run.world) as f64, 0.0),
+        ("nodes with a wrong view of the zones", count_wrong_zone_views(&run.world) as f64, 0.0),
     ];
     for (name, value, limit) in limits {
         run.record_measurement(name, value);
@@ -79,8 +79,8 @@ fn download(run: &mut ScenarioRun, requests: impl IntoIterator<Item = (usize, Ke
     run.expect("end of downloads", TIME_LIMIT, |world| world.data.is_idle());
 }
 
-/// Counts the nodes that take a near peer for a far one, or the reverse.
-fn wrong_views(world: &World) -> usize {
+/// Counts the nodes that misjudge whether some peer is in their own zone.
+fn count_wrong_zone_views(world: &World) -> usize {
     let is_wrong = |node: &&crate::world::Node| {
         let Some(cluster) = &node.cluster else { return false };
         world.nodes.iter().any(|peer| cluster.is_far(peer.id) != (peer.zone != node.zone))

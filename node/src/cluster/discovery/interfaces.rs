@@ -126,7 +126,7 @@ fn shares_subnet(all: &[Interface], address: IpAddr) -> bool {
 fn addresses_by_preference(
     all: &[Interface],
     listen: SocketAddr,
-    towards_the_world: Option<IpAddr>,
+    default_route_address: Option<IpAddr>,
 ) -> Vec<SocketAddr> {
     let serves = |ip: IpAddr| listen.is_ipv6() || ip.is_ipv4();
     let usable = |interface: &&Interface| {
@@ -137,7 +137,8 @@ fn addresses_by_preference(
             && !interface.is_link_local()
             && serves(interface.ip())
     };
-    let outer = all.iter().find(|interface| Some(interface.ip()) == towards_the_world).map(|interface| &interface.name);
+    let outer =
+        all.iter().find(|interface| Some(interface.ip()) == default_route_address).map(|interface| &interface.name);
     let mut ranked: Vec<(usize, bool, bool, u32, IpAddr)> = Vec::new();
     for interface in all.iter().filter(usable) {
         let (ip, index) = (interface.ip(), interface.index.unwrap_or(0));
@@ -261,13 +262,13 @@ mod tests {
             interface("eth1", 3, "2001:db8::1"),
             interface("tun0", 4, "203.0.113.1"),
         ];
-        for (towards_the_world, expected) in [
+        for (default_route_address, expected) in [
             ("198.51.100.1", ["198.51.100.1:1", "192.0.2.1:1", "[2001:db8::1]:1"]),
             // The default route is a VPN, through which the other nodes are not reachable.
             ("203.0.113.1", ["192.0.2.1:1", "198.51.100.1:1", "[2001:db8::1]:1"]),
         ] {
             let advertised =
-                addresses_by_preference(&all, "[::]:1".parse().unwrap(), Some(towards_the_world.parse().unwrap()));
+                addresses_by_preference(&all, "[::]:1".parse().unwrap(), Some(default_route_address.parse().unwrap()));
             assert_eq!(advertised.iter().map(ToString::to_string).collect::<Vec<_>>(), expected);
         }
     }

@@ -30,8 +30,8 @@ const RECORD_VERSION: &str = "1";
 const NAME_MAX: usize = 64;
 /// The maximum number of addresses accepted for one node.
 const ADDRESSES_MAX: usize = 16;
-/// The maximum number of service instances. No real site has more, so beyond this the daemon is restarted to free its
-/// memory.
+/// The maximum number of mDNS service instances. No real site has more, so beyond this the mDNS daemon is restarted to
+/// free its memory.
 const INSTANCES_MAX: usize = 1024;
 
 const ADDRESS_CHECK_SECONDS: u32 = 2;
@@ -87,7 +87,7 @@ pub(super) async fn announce_and_browse(
     }
 }
 
-/// Checks that the mDNS port can be bound in the way that the daemon binds it. The daemon itself does not report a
+/// Checks that the mDNS port can be bound in the way that the `mdns-sd` daemon binds it. That daemon does not report a
 /// failure to bind.
 pub(super) fn check_listening() -> io::Result<()> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
@@ -123,7 +123,7 @@ pub(super) fn find_proxy(timeout: Duration, mut serves: impl FnMut(SocketAddr) -
 struct MdnsDaemon(ServiceDaemon);
 
 impl MdnsDaemon {
-    /// Creates a daemon on the site's interfaces, without announcing anything.
+    /// Creates an mDNS daemon on the interfaces through which peers may be reachable, without announcing anything.
     fn new() -> Result<Self, Error> {
         let daemon = Self(ServiceDaemon::new()?);
         daemon.0.set_ip_check_interval(ADDRESS_CHECK_SECONDS)?;
@@ -191,10 +191,11 @@ impl MdnsDaemon {
                             neighbours.lock().insert(service.fullname.clone(), neighbour);
                         }
                         let candidates = dial_candidates(own, &service);
-                        // The daemon stops querying once it has any address. It would never ask for one whose packet
-                        // was lost, or that the peer withheld because it had just sent it to other hosts.
+                        // The mDNS daemon stops querying once it has any address of a host. It would never query for an
+                        // address whose packet was lost, or that the peer withheld after just sending it to other
+                        // hosts.
                         let is_whole = candidates.is_empty() || candidates.iter().any(|c| c.address.is_ipv4());
-                        // Remove expired queries, so that an unanswered one can be repeated.
+                        // Remove expired queries, so that an unanswered query can be repeated.
                         asked_for.retain(|_, addresses: &mut Receiver<_>| !addresses.is_disconnected());
                         if !is_whole
                             && asked_for.len() < INSTANCES_MAX

@@ -25,7 +25,8 @@ use crate::os::tasks;
 pub use interfaces::{interface_speed, is_on_link, own_addresses};
 use remembered::MemberAddresses;
 
-/// The capacity of the candidate queue. When it is full, the discovery tasks wait, so no candidate is lost.
+/// The capacity of the queue of discovered addresses. When the queue is full, the discovery tasks wait, so no address
+/// is lost.
 const WAITING_MAX: usize = 256;
 
 /// The interval at which this machine's addresses are checked for changes.
@@ -38,7 +39,7 @@ pub struct Announcement {
     pub name: String,
     pub node: NodeId,
     pub site: SiteId,
-    /// The address for peers. An unspecified address means all addresses of this machine.
+    /// The address on which this node listens for peers. An unspecified address means all addresses of this machine.
     pub listen: SocketAddr,
     /// The port announced for proxy auto-detection, or `None` to hide this node from clients.
     pub client_port: Option<u16>,
@@ -125,8 +126,8 @@ impl Discovery {
         self.neighbours.lock().values().cloned().collect()
     }
 
-    /// Saves addresses to try after the next start. `good` has those of connected members, and `left` has those of
-    /// members that announced their shutdown.
+    /// Saves the addresses to dial after the next start. `good` has the addresses of connected members, and `left` has
+    /// those of members that announced their shutdown.
     pub fn save_member_addresses(&self, good: Vec<SocketAddr>, left: Vec<SocketAddr>) {
         self.met.send_replace(MemberAddresses { good, left });
     }

@@ -57,8 +57,8 @@ pub(super) async fn load_and_save_addresses(
 /// An address, and whether its node announced its shutdown.
 type SavedAddress = (SocketAddr, bool);
 
-/// Puts the currently good addresses before the older ones, and drops the oldest beyond `ADDRESSES_MAX`. The order is
-/// left unchanged if no address is new.
+/// Returns the address list to save: the addresses of connected members first, then the older addresses, up to
+/// `ADDRESSES_MAX` in total. The order is left unchanged if no address is new.
 fn merge(MemberAddresses { good, left }: &MemberAddresses, saved: &[SavedAddress]) -> Vec<SavedAddress> {
     let good = &good[..good.len().min(ADDRESSES_MAX)];
     let has_left = |address: &SocketAddr, before: bool| !good.contains(address) && (before || left.contains(address));
@@ -86,7 +86,7 @@ fn load(file: &Path) -> Vec<SavedAddress> {
     String::from_utf8_lossy(&text).lines().filter_map(address).take(ADDRESSES_MAX).collect()
 }
 
-/// Replaces the file atomically.
+/// Writes `addresses` to `file`, replacing the file atomically.
 fn save(file: &Path, addresses: &[SavedAddress]) -> io::Result<()> {
     let line = |(address, has_left): &SavedAddress| format!("{address}{}\n", if *has_left { LEFT_SUFFIX } else { "" });
     let text: String = addresses.iter().map(line).collect();

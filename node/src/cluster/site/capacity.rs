@@ -1,4 +1,5 @@
-//! Measures this node's interface and its traffic to clients, from which the state machine derives the node's weight.
+//! Measures the speed of this node's network interface and the node's traffic to clients. From these, the state machine
+//! derives the weight by which clients choose a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interface speed is read once for this many samples.
 const SAMPLES_PER_SPEED: u64 = 60;
 
-/// Sockets are examined only while the node writes at least this many bytes to clients per sample.
+/// Client sockets are examined only while the node writes at least this many bytes to clients per sample.
 const ACTIVE_BYTES: u64 = 64 * 1024;
 
 impl Site {
@@ -48,7 +49,8 @@ impl Site {
     }
 }
 
-/// Compares two samples that were taken `interval` apart. A client that reads slowly does not count as waiting.
+/// Returns the rate to all clients and the number of clients that waited for the network, from two samples of the
+/// client sockets taken `interval` apart. A client that reads slowly does not count as waiting.
 fn client_traffic(earlier: &[TcpSender], current: &[TcpSender], interval: Duration) -> Input {
     let earlier: BTreeMap<u64, &TcpSender> = earlier.iter().map(|sender| (sender.cookie, sender)).collect();
     let (mut bytes, mut waiting) = (0, BTreeSet::new());
@@ -72,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_clients_that_the_network_holds_back_count_as_waiting() {
+    fn only_clients_limited_by_the_network_count_as_waiting() {
         let sender = |cookie, client, bytes_acknowledged, limited_ms| TcpSender {
             cookie,
             remote: [client; 16],

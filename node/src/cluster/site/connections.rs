@@ -183,7 +183,7 @@ impl Site {
         }
     }
 
-    /// Closes the connections that use a local address which no longer exists, instead of waiting for them to time out.
+    /// Closes the connections whose local address no longer exists, instead of waiting for them to time out.
     fn close_stale_links<'a>(&self, gone: impl Iterator<Item = &'a SocketAddr>) {
         let gone: Vec<IpAddr> = gone.map(SocketAddr::ip).collect();
         let is_gone = |link: &Link| link.local_ip().is_some_and(|ip| gone.contains(&ip));

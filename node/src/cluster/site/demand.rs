@@ -9,7 +9,8 @@ use imirror_protocol::{Input, Key, REQUEST_WEIGHT};
 use super::{Site, SiteInner, protocol_key};
 use crate::content::KeyHash;
 
-/// The maximum number of tallies waiting to be reported. Requests for further objects are not counted.
+/// The maximum number of objects whose request counts are waiting to be reported. Requests for further objects are not
+/// counted.
 const REQUESTS_MAX: usize = 16 * 1024;
 
 /// The maximum number of package names whose request counts survive a restart.
@@ -21,7 +22,8 @@ pub struct Popular {
     pub name: String,
     /// The number of requests in the whole site, decayed with a half-life of one month.
     pub demand: f64,
-    /// The number of nodes that have the object most recently requested from this node under this name.
+    /// The number of nodes that have the package's latest file, that is, the file that this node's clients last
+    /// requested under this name.
     pub copies: usize,
 }
 
@@ -41,8 +43,8 @@ impl RequestTally {
 }
 
 impl Site {
-    /// Counts a client request. This is cheap, and is a single atomic increment if the tally is already waiting to be
-    /// reported.
+    /// Counts a client request for the object of `tally`. This is cheap: it is a single atomic increment if `tally` is
+    /// already waiting to be reported.
     pub fn count_request(&self, tally: &Arc<RequestTally>) {
         if tally.times.fetch_add(1, Ordering::Relaxed) > 0 {
             return;
@@ -68,8 +70,8 @@ impl Site {
         popular.collect()
     }
 
-    /// Returns the demand for the package `name`, as in [`Self::popular_packages`], or `None` if it is not among the
-    /// requested packages.
+    /// Returns the site's decayed request count for the package `name`, as in [`Self::popular_packages`], or `None` if
+    /// that package is not among the requested packages.
     pub fn demand_for(&self, name: &str) -> Option<f64> {
         let found = self.popular_packages(NAMES_KEPT_MAX).into_iter().find(|popular| popular.name == name);
         found.map(|popular| popular.demand)
@@ -93,7 +95,8 @@ impl Site {
         self.0.lock_latest().iter().map(|(name, key)| (name.to_string(), KeyHash(key.0))).collect()
     }
 
-    /// Restores the objects whose copies [`Self::popular_packages`] counts.
+    /// Restores the most recently requested object of each package after a restart. [`Self::popular_packages`] counts
+    /// the copies of these objects.
     pub fn restore_latest_objects(&self, objects: Vec<(String, KeyHash)>) {
         objects.into_iter().for_each(|(name, key)| self.0.record_latest(&name.into(), protocol_key(&key)));
     }

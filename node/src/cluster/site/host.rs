@@ -29,7 +29,7 @@ pub trait SiteHost: Send + Sync + 'static {
     fn report(&self, query: String) -> BoxFuture<'static, Option<String>>;
 }
 
-/// See [`imirror_protocol::Input::Load`].
+/// This node's current load and cache usage. See [`imirror_protocol::Input::Load`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Load {
     pub load: u8,

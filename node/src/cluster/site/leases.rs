@@ -15,8 +15,8 @@ const LEASE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a lease request on a node that has just started and may still be connecting to its peers.
 const LEASE_TIMEOUT_AT_STARTUP: Duration = Duration::from_millis(1_600);
 
-/// The equivalent of [`LEASE_TIMEOUT`] for [`Input::QueryFreshness`]. It includes the time that another node needs to
-/// revalidate.
+/// Timeout for [`Input::QueryFreshness`], after which this node revalidates with upstream itself. The timeout includes
+/// the time that another node needs to revalidate.
 const FRESHNESS_QUERY_TIMEOUT: Duration = Duration::from_millis(5_300);
 
 /// The result of a request for a download lease.
@@ -47,7 +47,8 @@ pub enum FreshnessOutcome {
     Known { version: Version, age: Duration, by: NodeId },
 }
 
-/// A revalidation result: upstream's version, its maximum age, and the node that revalidated.
+/// A revalidation result: the version that upstream reported, the longest time that can have passed since then, and the
+/// node that revalidated.
 pub(super) type RevalidationResult = (Version, Duration, NodeId);
 
 impl Site {

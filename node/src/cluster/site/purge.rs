@@ -52,7 +52,8 @@ impl Site {
         self.0.handle_input(Input::Purge { id, target, cause: PurgeCause::Gone, response: false });
     }
 
-    /// See [`imirror_protocol::Cluster::is_purged`].
+    /// Returns the cause of a purge that matches an object and was issued since its last revalidation, `age` ago. See
+    /// [`imirror_protocol::Cluster::is_purged`].
     pub fn is_purged(&self, names: &[KeyHash], url: &str, age: Duration) -> Option<PurgeCause> {
         let names: Vec<Key> = names.iter().map(protocol_key).collect();
         self.0.lock_state().cluster.is_purged(&names, url, age)

@@ -37,7 +37,7 @@ impl Site {
     }
 }
 
-/// Responds to one report query from a peer. The response is empty if the host does not recognise the query.
+/// Responds to one report query from a peer. The response is empty if the `SiteHost` does not recognise the query.
 pub(super) async fn respond_to_report_query(mut stream: PeerStream, host: &dyn SiteHost) {
     let mut query = Vec::new();
     let mut reading = (&mut stream).take(QUERY_MAX as u64 + 1);

@@ -26,8 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const CONTROL_STREAM: u8 = 1;
 const REQUEST_STREAM: u8 = 2;
 
-/// A host that responds to every request with [`RESPONSE`], always reports that it is downloading, and records how many
-/// nodes share the uplink.
+/// A `SiteHost` that responds to every request with [`RESPONSE`], always reports that it is downloading, and records
+/// how many nodes share the uplink.
 #[derive(Default)]
 struct RespondingHost(Arc<AtomicUsize>);
 
@@ -86,7 +86,7 @@ impl Node {
         Self { site, address, sharers, _dir: dir }
     }
 
-    /// Returns the logged complaints with their times.
+    /// Returns the warnings that the node has logged, with their times.
     fn warnings(&self) -> BTreeMap<PeerWarning, tokio::time::Instant> {
         self.site.0.warnings.lock().clone()
     }
@@ -427,7 +427,7 @@ async fn repeated_messages_are_ignored_without_penalty() {
             peer.connection.send_datagram_wait(old.clone().into()).await.unwrap();
         }
     }
-    // This message follows all replays on the stream, so its effect shows that they were processed.
+    // This message follows all replays on the stream, so once it takes effect, the replays have been processed.
     peer.send_message(&heads(4)).await;
     wait_until(|| known() == Some(Some(head(4)))).await;
     assert_eq!((a.site.counts().misbehaved, a.warnings().len()), (0, 0));

@@ -26,7 +26,7 @@ pub(super) enum PeerWarning {
 }
 
 impl SiteInner {
-    /// Calls `log` unless the same complaint was logged within `WARNING_INTERVAL`.
+    /// Calls `log` unless the same warning was logged within `WARNING_INTERVAL`.
     pub(super) fn warn_rate_limited(&self, warning: PeerWarning, log: impl FnOnce()) {
         let now = tokio::time::Instant::now();
         let mut warnings = self.warnings.lock();

@@ -1,4 +1,5 @@
-//! Measures the paths to the peers, and answers queries about zones. `imirror_protocol` makes the decisions.
+//! Measures the round-trip times and link speeds to the peers, and answers queries about zones. `imirror_protocol`
+//! makes the decisions.
 
 use std::io;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use super::{Site, protocol_key};
 use crate::cluster::links::{Link, PeerStream, StreamKind, Traffic};
 use crate::content::KeyHash;
 
-/// Smaller transfers say nothing about the rate of a link, and are not reported.
+/// The minimum size of a download that is reported for measuring rates. A smaller download says nothing about the rate
+/// of a link.
 const MEASURED_BYTES_MIN: u64 = 64 * 1024;
 
 /// Timeout for sending the data of a probe.
@@ -40,17 +42,19 @@ impl Site {
         !self.is_alone() && self.0.lock_state().cluster.has_far_zones()
     }
 
-    /// See [`imirror_protocol::Cluster::response_time`].
+    /// Returns the time that a response from `peer` may take. See [`imirror_protocol::Cluster::response_time`].
     pub fn response_time(&self, peer: NodeId) -> Duration {
         self.0.lock_state().cluster.response_time(peer)
     }
 
-    /// See [`imirror_protocol::Cluster::detour_for`].
+    /// Returns a node of another zone that can download `key` if upstream is unreachable from this node. See
+    /// [`imirror_protocol::Cluster::detour_for`].
     pub fn detour_for(&self, key: &KeyHash) -> Option<NodeId> {
         self.0.lock_state().cluster.detour_for(protocol_key(key))
     }
 
-    /// See [`imirror_protocol::Cluster::is_link_to_upstream_busy`].
+    /// Returns whether downloads from upstream cross a busy link to another zone. See
+    /// [`imirror_protocol::Cluster::is_link_to_upstream_busy`].
     pub fn is_link_to_upstream_busy(&self) -> bool {
         self.0.lock_state().cluster.is_link_to_upstream_busy()
     }
@@ -60,12 +64,14 @@ impl Site {
         if self.is_alone() { 0 } else { self.0.lock_state().cluster.copies_nearby(protocol_key(key)) }
     }
 
-    /// See [`imirror_protocol::Cluster::is_available_from_peers`].
+    /// Returns whether this node would get `key` from another node instead of upstream. See
+    /// [`imirror_protocol::Cluster::is_available_from_peers`].
     pub fn is_available_from_peers(&self, key: &KeyHash) -> bool {
         !self.is_alone() && self.0.lock_state().cluster.is_available_from_peers(protocol_key(key))
     }
 
-    /// Reports a transfer at full speed from a peer, or from upstream if `source` is `None`.
+    /// Reports an unthrottled download to the state machine, which measures rates from it. `source` is the sending
+    /// peer, or `None` for upstream.
     pub fn record_download(&self, source: Option<NodeId>, bytes: u64, took: Duration) {
         if bytes >= MEASURED_BYTES_MIN {
             self.0.handle_input(Input::Downloaded { source, bytes, took });
@@ -98,7 +104,7 @@ impl Site {
     }
 }
 
-/// Sends the data of a probe.
+/// Sends `PROBE_BYTES` bytes to a peer that is measuring the link's speed.
 pub(super) async fn respond_to_probe(mut stream: PeerStream) {
     let sending = async move {
         for _ in 0..PROBE_BYTES / PROBE_DATA.len() {

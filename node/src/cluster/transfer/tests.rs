@@ -271,7 +271,7 @@ async fn partial_object_is_streamed_to_its_end() {
 }
 
 #[tokio::test]
-async fn interrupted_growing_object_keeps_the_received_bytes() {
+async fn interrupted_partial_object_keeps_the_received_bytes() {
     let piece = frame(&ResponseFrame::Piece(b"ab".to_vec()));
     for last in [frame(&ResponseFrame::Interrupted), Vec::new(), vec![6]] {
         let sent = [partial_response(Some(5)), piece.clone(), last].concat();
@@ -301,7 +301,7 @@ async fn inconsistent_partial_transfer_is_rejected() {
 }
 
 #[test]
-fn a_fault_names_the_peer() {
+fn transfer_error_names_the_peer() {
     let fault = Fault::from(TransferError {
         peer: PEER,
         kind: TransferErrorKind::InvalidData("bytes that are not the object's"),
