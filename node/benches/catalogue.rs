@@ -29,7 +29,7 @@ fn main() -> io::Result<()> {
 
     for list in [&gz, &zst] {
         let catalogue = list.with_extension("list");
-        let (idle, start) = (start_of_peak()?, cpu_seconds());
+        let (idle, start) = (reset_peak_memory()?, cpu_seconds());
         Catalogue::write(Family::Rpm, File::open(list)?, &catalogue)?;
         let (seconds, peak) = (cpu_seconds() - start, peak_memory()?.saturating_sub(idle));
         let length = |path: &Path| path.metadata().map(|metadata| metadata.len() / 1_000_000);
@@ -62,7 +62,7 @@ fn cpu_seconds() -> f64 {
 }
 
 /// Resets the peak memory counter and returns the current memory use, in KiB.
-fn start_of_peak() -> io::Result<u64> {
+fn reset_peak_memory() -> io::Result<u64> {
     std::fs::write("/proc/self/clear_refs", "5")?;
     peak_memory()
 }

@@ -139,7 +139,7 @@ fn request(size: u64) -> (Method, Uri, HeaderMap) {
 }
 
 #[divan::bench(args = SIZES)]
-fn plain_hit_at_once(bencher: Bencher<'_, '_>, size: u64) {
+fn fast_path_lookup_and_response(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     let (method, uri, headers) = request(size);
     bencher.bench(|| {
@@ -153,7 +153,7 @@ fn plain_hit_at_once(bencher: Bencher<'_, '_>, size: u64) {
     });
 }
 
-/// Measures the whole fast path, excluding the connection.
+/// Measures a cache hit through the whole fast path, excluding the connection.
 #[divan::bench(args = SIZES)]
 fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
@@ -174,7 +174,7 @@ fn plain_hit_on_the_fast_path(bencher: Bencher<'_, '_>, size: u64) {
 }
 
 #[divan::bench(args = SIZES)]
-fn hit_the_long_way(bencher: Bencher<'_, '_>, size: u64) {
+fn hit_on_the_normal_path(bencher: Bencher<'_, '_>, size: u64) {
     let node = &*NODE;
     bencher.bench(|| {
         let reply = node.respond(black_box(size));
@@ -184,7 +184,7 @@ fn hit_the_long_way(bencher: Bencher<'_, '_>, size: u64) {
 }
 
 #[divan::bench]
-fn range_the_long_way(bencher: Bencher<'_, '_>) {
+fn range_request_on_the_normal_path(bencher: Bencher<'_, '_>) {
     let node = &*NODE;
     let size = SIZES[2];
     bencher.bench(|| {
@@ -231,7 +231,7 @@ fn look_up_in_the_index(bencher: Bencher<'_, '_>) {
 }
 
 #[divan::bench(args = SIZES)]
-fn bytes_ready(bencher: Bencher<'_, '_>, size: u64) {
+fn read_bytes_of_a_hot_object(bencher: Bencher<'_, '_>, size: u64) {
     let hot = NODE.proxy.services().store.lookup_hot(&NODE.key(size)).unwrap();
     bencher.bench(|| hot.blob.ready_bytes(black_box(0..size), NODE.clock.now()).unwrap());
 }
@@ -250,7 +250,7 @@ fn select_ranges(bencher: Bencher<'_, '_>, count: u64) {
 }
 
 #[divan::bench(args = [false, true])]
-fn ledger_entry(bencher: Bencher<'_, '_>, with_access_log: bool) {
+fn count_and_log_a_request(bencher: Bencher<'_, '_>, with_access_log: bool) {
     let path = NODE.dir.path().join("access.log");
     let log = with_access_log.then(|| AccessLog::open(config::AccessLog::Squid, &path).unwrap().unwrap());
     let telemetry = Telemetry::new(log);

@@ -166,7 +166,7 @@ async fn server_cpu_time(connection: &Connection) -> Duration {
     Duration::from_nanos(open_stream(connection, CPU_TIME_STREAM).await.read_u64().await.unwrap())
 }
 
-/// Runs the serving node.
+/// Runs the node that sends objects to the measuring process.
 fn serve(dir: &Path, size: u64) {
     let service = service(dir, size);
     runtime().block_on(async {

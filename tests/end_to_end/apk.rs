@@ -19,7 +19,7 @@ enum CachedCopy<'a> {
     Nothing,
     /// `apk update` requests the current version regardless of its local copy.
     Refresh,
-    /// apk has had a copy since this date.
+    /// apk has a local copy with this modification date.
     Since(&'a str),
 }
 

@@ -1,4 +1,4 @@
-//! The node's side of `GET /by-digest/ALGORITHM:HEX/HOST/PATH`.
+//! Tests how a node handles `GET /by-digest/ALGORITHM:HEX/HOST/PATH`.
 
 use std::thread;
 
@@ -9,7 +9,7 @@ use imirror_tests::tls::Authority;
 use imirror_tests::{content, sha256};
 use tempfile::NamedTempFile;
 
-use super::site::{live_node_count, start_member};
+use super::site::{live_node_count, configure_member};
 
 /// An HTTPS server, and a site of nodes that trust it.
 struct Setting {
@@ -25,7 +25,7 @@ impl Setting {
         let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
         let addresses: Vec<_> = (0..nodes).map(|_| free_port()).collect();
         let start = |index| {
-            let mut node = start_member(index, &addresses, &[origin.address()], "")
+            let mut node = configure_member(index, &addresses, &[origin.address()], "")
                 .with_variable("SSL_CERT_FILE", bundle.path().to_str().unwrap())
                 .with_variable("IMIRROR_CACHE_SIZE", cache_size);
             node.run();
@@ -36,7 +36,7 @@ impl Setting {
         Self { origin, nodes: started, _bundle: bundle }
     }
 
-    /// Requests the digest of `body` from a node, and claims that it is at `path`.
+    /// Requests `body` from a node by its digest, and claims that the origin serves this content at `path`.
     fn get(&self, node: usize, body: &[u8], path: &str, headers: &[&str]) -> Response {
         let target = format!("/by-digest/sha256:{}/{}{path}", sha256(body), self.origin.address());
         self.nodes[node].request("GET", &target, &self.nodes[node].address(), headers)
@@ -64,7 +64,7 @@ fn content_is_fetched_once_for_the_site_whatever_url_is_claimed() {
 }
 
 #[test]
-fn claimed_url_never_becomes_a_name_of_the_content() {
+fn content_requested_by_digest_is_not_cached_under_the_claimed_url() {
     let (setting, planted, genuine) = (Setting::start(1, "1GiB"), content(1, 50_000), content(2, 50_000));
     let package = "/pool/tool_1.0_all.deb";
     setting.origin.put("/planted", Page::new(planted.clone()));

@@ -58,7 +58,7 @@ impl Client<'_> {
     }
 
     /// Checks downloads while two independent nodes start and stop.
-    fn while_nodes_come_and_go(&self) {
+    fn check_downloads_while_nodes_start_and_stop(&self) {
         let (mut first, mut second) = (node(2, self.origin), node(3, self.origin));
         let before = self.machine.configuration();
         let nodes = ["--node", &first.address(), "--node", &second.address()];
@@ -109,7 +109,7 @@ fn start_repository(family: &str, make: fn(&Path) -> PathBuf, suffix: &str, file
     origin.put_tree(&tree.path().join("repo"));
     let files: Vec<_> = files.iter().map(|(path, text)| (*path, text.replace("BASE", &origin.url("")))).collect();
     let machine = Machine::with(&files);
-    Client { family, origin: &origin, suffix, package, machine, download }.while_nodes_come_and_go();
+    Client { family, origin: &origin, suffix, package, machine, download }.check_downloads_while_nodes_start_and_stop();
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn web_ui_shows_the_setup_command() {
 }
 
 #[test]
-fn without_permission_nothing_changes() {
+fn client_config_without_write_permission_changes_nothing() {
     let root = TempDir::new().unwrap();
     let local = root.path().join("usr/local");
     for dir in [&local, &root.path().join("etc/apt/apt.conf.d")] {

@@ -35,11 +35,16 @@ pub(super) fn find_files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
 
 /// Runs two clients through the proxy and two through the mirror path, one at a time. `client` receives the node,
 /// whether to use it as a proxy, and an empty directory. It returns the downloaded package.
-fn two_by_two(origin: &Origin, package: &Path, suffix: &str, client: impl Fn(&Node, bool, &Path) -> Vec<u8>) {
-    two_by_two_of(&Node::start(&[origin.address()], ""), origin, package, suffix, client);
+fn assert_four_clients_share_one_download(
+    origin: &Origin,
+    package: &Path,
+    suffix: &str,
+    client: impl Fn(&Node, bool, &Path) -> Vec<u8>,
+) {
+    assert_one_download_through_node(&Node::start(&[origin.address()], ""), origin, package, suffix, client);
 }
 
-fn two_by_two_of(
+fn assert_one_download_through_node(
     node: &Node,
     origin: &Origin,
     package: &Path,
@@ -143,7 +148,7 @@ fn apt_downloads_through_proxy_and_mirror_urls() {
     let package = deb_repository(tree.path());
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    two_by_two(&origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
+    assert_four_clients_share_one_download(&origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
         true => apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), dir),
         false => apt_get(&format!("http://{}/{}", node.address(), origin.address()), "DIRECT", dir),
     });
@@ -161,7 +166,7 @@ fn apt_downloads_from_an_https_upstream() {
     let node = Node::new(free_port(), &[origin.address()], "");
     let mut node = node.with_variable("SSL_CERT_FILE", bundle.to_str().unwrap());
     node.run();
-    two_by_two_of(&node, &origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
+    assert_one_download_through_node(&node, &origin, &package, ".deb", |node, as_proxy, dir| match as_proxy {
         true => apt_get(&format!("http://HTTPS///{}", origin.address()), &format!("http://{}", node.address()), dir),
         false => apt_get(&format!("http://{}/HTTPS///{}", node.address(), origin.address()), "DIRECT", dir),
     });
@@ -214,7 +219,7 @@ pub(super) fn dnf_command(lines: &str, dir: &Path) -> Command {
 }
 
 /// Returns the package that dnf has downloaded into `dir`.
-pub(super) fn dnf_has(dir: &Path) -> Vec<u8> {
+pub(super) fn package_downloaded_by_dnf(dir: &Path) -> Vec<u8> {
     std::fs::read(find_files(dir, "imirror-hello-1.0-1.noarch.rpm").pop().expect("a package")).unwrap()
 }
 
@@ -224,14 +229,14 @@ fn dnf_downloads_through_proxy_and_mirror_urls() {
     let package = rpm_repository(tree.path());
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    two_by_two(&origin, &package, ".rpm", |node, as_proxy, dir| {
+    assert_four_clients_share_one_download(&origin, &package, ".rpm", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),
             false => format!("http://{}/{}", node.address(), origin.address()),
         };
         let proxy = if as_proxy { format!("proxy=http://{}\n", node.address()) } else { String::new() };
         run_command(&mut dnf_install(&format!("baseurl={base}\n{proxy}"), dir));
-        dnf_has(dir)
+        package_downloaded_by_dnf(dir)
     });
 }
 
@@ -241,7 +246,7 @@ fn zypper_downloads_through_proxy_and_mirror_urls() {
     let package = rpm_repository(tree.path());
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    two_by_two(&origin, &package, ".rpm", |node, as_proxy, dir| {
+    assert_four_clients_share_one_download(&origin, &package, ".rpm", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),
             false => format!("http://{}/{}", node.address(), origin.address()),
@@ -308,7 +313,7 @@ fn pacman_downloads_through_proxy_and_mirror_urls() {
     let package = pacman_repository(tree.path());
     let origin = Origin::start();
     origin.put_tree(&tree.path().join("repo"));
-    two_by_two(&origin, &package, ".pkg.tar.gz", |node, as_proxy, dir| {
+    assert_four_clients_share_one_download(&origin, &package, ".pkg.tar.gz", |node, as_proxy, dir| {
         let base = match as_proxy {
             true => format!("http://{}", origin.address()),
             false => format!("http://{}/{}", node.address(), origin.address()),

@@ -7,7 +7,7 @@ use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
 
 use super::corrupt_metadata::{corrupt_pages, is_healthy};
-use super::site::{live_node_count, start_member};
+use super::site::{live_node_count, configure_member};
 
 const FILE_BYTES: usize = 300_000;
 
@@ -15,7 +15,7 @@ const FILE_BYTES: usize = 300_000;
 fn site_keeps_serving_through_faults_and_recovers() {
     let origin = Origin::start();
     let addresses = [free_port(), free_port(), free_port()];
-    let node = |place: usize| start_member(place, &addresses, &[origin.address()], "");
+    let node = |place: usize| configure_member(place, &addresses, &[origin.address()], "");
     let disk = Namespace::new();
     let mut unmounted = node(0);
     disk.mount_memory(&unmounted.dir().join("cache"), "size=64m");

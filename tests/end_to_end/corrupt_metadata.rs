@@ -84,8 +84,8 @@ fn package_index_damaged_while_in_use_is_read_again() {
     assert_eq!((packages_known(&node), node.log().matches("is damaged").count()), (2.into(), 1));
 }
 
-/// Uses a disk image, because sectors beyond the end of the image are unreadable although the file system refers to
-/// them.
+/// The test simulates unreadable sectors with a disk image. Sectors beyond the end of the image cannot be read,
+/// although the file system refers to them.
 #[test]
 fn unreadable_sectors_do_not_stop_the_node() {
     if !rustix::process::getuid().is_root() || !Path::new("/dev/loop-control").exists() {

@@ -121,7 +121,7 @@ fn new_address_is_discovered() {
 
 /// Announces node 2 from the uplink with only its IPv6 address, as if the IPv4 packet had been lost. The IPv4 address
 /// is sent in response to queries.
-fn announce_half(lan: &Lan) {
+fn announce_only_ipv6_address(lan: &Lan) {
     lan.shell("ip route add 224.0.0.0/4 dev br0", &[]);
     let socket = lan.uplink().within(|| {
         let socket = UdpSocket::bind("0.0.0.0:5353").unwrap();
@@ -164,9 +164,9 @@ fn announce_half(lan: &Lan) {
 }
 
 #[test]
-fn lost_address_is_queried_again() {
+fn address_missing_from_an_announcement_is_queried() {
     let lan = Lan::new(1);
-    announce_half(&lan);
+    announce_only_ipv6_address(&lan);
     let mut first = DiscoveryHarness::start(lan.host(0), 1, 7);
     first.wait_for_node(2, "[fd77::fe]:3142");
     first.wait_for_node(2, "10.77.0.254:3142");

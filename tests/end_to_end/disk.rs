@@ -9,7 +9,7 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-use super::site::{live_node_count, start_member};
+use super::site::{live_node_count, configure_member};
 
 /// Starts a node whose cache directory is a small separate file system. The memory cache is small, so hits come from
 /// the disk.
@@ -377,7 +377,7 @@ fn large_file_does_not_wait_for_all_small_files_to_be_evicted() {
 /// Starts a site of two nodes. The second node has a full disk.
 pub(crate) fn holder_and_full_node(origins: &[&str], configure: impl Fn(Node) -> Node) -> [Node; 2] {
     let addresses = [free_port(), free_port()];
-    let [mut holder, full] = [0, 1].map(|place| configure(start_member(place, &addresses, origins, "")));
+    let [mut holder, full] = [0, 1].map(|place| configure(configure_member(place, &addresses, origins, "")));
     holder.run();
     let (namespace, cache) = (Namespace::new(), full.dir().join("cache"));
     namespace.mount_memory(&cache, "size=32m");

@@ -189,7 +189,7 @@ fn two_versions_are_never_spliced() {
 }
 
 #[test]
-fn another_mirror_of_the_repository_takes_over() {
+fn interrupted_download_continues_from_another_mirror() {
     let (first, second) = (Origin::start(), Origin::start());
     let more =
         format!("[repos.lab]\nupstreams = [\"http://{}/one\", \"http://{}/two\"]\n", first.address(), second.address());
@@ -223,7 +223,7 @@ fn digest_mismatch_never_yields_a_complete_response() {
 }
 
 #[test]
-fn a_range_far_ahead_does_not_wait() {
+fn range_far_ahead_of_a_stalled_download_is_served_without_waiting() {
     let (origin, node) = start_origin_and_node();
     let body = content(1, 8_000_000);
     let page = Page::new(body.clone()).with_misbehaviour(Misbehaviour::StallAt(1_000_000));

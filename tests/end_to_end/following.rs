@@ -1,4 +1,5 @@
-//! Tests that a client that was set up once follows its site on a simulated LAN, and never uses another site.
+//! Tests on a simulated LAN that a client that was set up once keeps finding its site's nodes as they change, and never
+//! uses another site.
 
 use imirror_protocol::token::Token;
 use imirror_tests::http::{Connection, request_over};
@@ -45,7 +46,7 @@ impl<'a> Follower<'a> {
         node
     }
 
-    /// Starts a run that uses `node` and not `other`.
+    /// Runs `imirror client choose` with `other` excluded, and asserts that the client chooses `node`.
     fn change_to(&self, node: &Node, other: &Node) {
         assert_eq!(self.choose(&["--except", &other.address()]), Some(node.address()));
     }
@@ -59,7 +60,7 @@ impl<'a> Follower<'a> {
 }
 
 #[test]
-fn apt_uses_an_added_node_and_a_replacement_but_never_a_stranger() {
+fn apt_uses_added_and_replacement_nodes_but_never_a_node_of_another_site() {
     let (lan, tree) = (Lan::new(6), TempDir::new().unwrap());
     let package = std::fs::read(signed_deb_repository(tree.path())).unwrap();
     let origin = start_origin(&lan);
@@ -79,7 +80,7 @@ fn apt_uses_an_added_node_and_a_replacement_but_never_a_stranger() {
     clones.into_iter().for_each(download);
     [&first, &added].iter().for_each(|node| node.wait_for(|| clones.iter().any(|host| has_served(node, *host))));
 
-    // Without mDNS, the client can learn of the replacement only from the list.
+    // Without mDNS, the client can learn of the replacement node only from the signed node list.
     first.stop();
     let replacement = start_node(&lan, 2, TOKEN, &format!("[site]\nmdns = false\nseeds = [\"{}\"]\n", added.address()));
     added.wait_for(|| live_node_count(&added) == 2 && live_node_count(&replacement) == 2);

@@ -156,8 +156,8 @@ fn loop_between_a_node_and_squid_is_detected() {
         nodes.iter_mut().for_each(Node::stop);
         for number in 0..8 {
             let all: usize = nodes.iter().map(|node| request_count(node, &format!("/p{number}_1_amd64.deb"))).sum();
-            // Without those settings, Squid tries both nodes. Each node contacts Squid, which forwards to the node
-            // responsible for the package.
+            // Without the settings that prevent the loop, Squid tries both nodes. Each node contacts Squid, which
+            // forwards to the node responsible for the package.
             assert!(all == 1 || !is_told && all <= 4, "{is_told}: {all} requests");
         }
     }

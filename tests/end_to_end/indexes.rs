@@ -122,7 +122,7 @@ fn pip_installs_through_the_local_proxy_with_and_without_the_node() {
 }
 
 #[test]
-fn other_index_provides_digests_on_its_page() {
+fn index_without_digests_in_its_paths_provides_them_on_its_page() {
     let (origin, node, _dir) = start_origin_and_node();
     let (bytes, _) = build_wheel("lab");
     let name = "lab-1.0-py3-none-any.whl";
@@ -209,7 +209,7 @@ fn node_with_a_full_disk_serves_a_page_from_the_index_or_a_peer() {
         assert!(get_page(node, &index, &[ACCEPT_JSON]).body == text);
     }
     index.set_down(true);
-    // The holder announces the page to its peers shortly after it has cached it.
+    // The node that has cached the index page announces it to its peers after a short delay.
     full.wait_for(|| get_page(&full, &index, &[ACCEPT_JSON]).body == text);
 }
 

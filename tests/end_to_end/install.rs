@@ -182,7 +182,7 @@ fn service_keeps_the_cache_and_site_of_a_trial_run() {
     machine.shell("test ! -e /srv/ann/.cache/imirror -a ! -e /srv/ann/.local/state/imirror");
 }
 
-/// Publishes the output of `deploy/release` on the origin and returns its URL.
+/// Builds a release with `deploy/release`, publishes its files on the origin, and returns their base URL.
 fn publish(trial: &PackageFixture) -> String {
     let dir = tempfile::tempdir().unwrap();
     let (stripped, dist, url) = (dir.path().join("program"), dir.path().join("dist"), trial.origin.url("/dist"));
@@ -215,8 +215,8 @@ fn publish(trial: &PackageFixture) -> String {
     url
 }
 
-/// Tests freshly installed systems. One is built from this machine's packages. `SYSTEMS` can name the root directories
-/// of others, which need systemd, curl and busybox.
+/// Tests freshly installed systems. One system is built from this machine's packages. The variable `SYSTEMS` can name
+/// the root directories of further systems, which need systemd, curl and busybox.
 #[test]
 fn readme_install_command_turns_a_fresh_system_into_a_node() {
     let dir = tempfile::tempdir().unwrap();

@@ -233,7 +233,7 @@ fn popular_object_survives_the_loss_of_its_first_holder() {
 }
 
 #[test]
-fn a_drained_node_leaves_nothing_behind() {
+fn drained_node_copies_its_objects_to_its_peers() {
     let lan = Lan::new(3);
     let origin = start_origin(&lan);
     let mut site = start_site(&lan, 3);
@@ -305,7 +305,8 @@ fn rolling_restart_under_load_causes_no_client_error() {
     assert!(done.load(Ordering::Relaxed) > 60);
 }
 
-/// Returns `None` if the connection fails or closes before a response. A real client would then try the next node.
+/// Requests `url` through `node`. Returns `None` if the connection fails or closes before a response. A real client
+/// would then try the next node.
 fn fetch(lan: &Lan, node: SocketAddr, url: &str) -> Option<Response> {
     let mut stream = lan.uplink().connect(node).ok()?;
     let host = url.split('/').nth(2).unwrap();

@@ -1,5 +1,5 @@
-//! The real `hf`, conda, pixi and `go` on a client with systemd. One local server stands in for all their public
-//! servers, under the names that the tools themselves have.
+//! Tests the real `hf`, conda, pixi and `go` on a client with systemd. One local server stands in for all their public
+//! servers, under the host names that the tools use by default.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -17,7 +17,7 @@ const CONDA_PACKAGE: &str = "/conda-forge/noarch/lab-1.0-0.tar.bz2";
 const GO_ARCHIVE: &str = "/example.org/lab/@v/v1.0.0.zip";
 const MODEL_STORAGE: &str = "/storage/model";
 
-/// Prints the hosts that the setup has read from conda and Go, and the Hub's host as its client knows it.
+/// Prints the hosts that the setup has read from conda and Go, and the default host of the Hugging Face client.
 const PRINT_HOSTS: &str = r#"grep -o 'https://[^/]*' /etc/pixi/config.toml | cut -d / -f 3 | uniq
     sed -n 's,.*:3143/go/\([^/]*\)/\([^|]*\)|.*,\1 \2,p' /run/imirror-settings/go.sh
     python -c 'from huggingface_hub.constants import ENDPOINT; print(ENDPOINT.split("/")[2])'"#;
@@ -46,7 +46,7 @@ fn publish_model(origin: &Origin, hub: &str, model: Vec<u8>) {
 }
 
 #[test]
-fn real_clients_download_through_the_node_leave_no_trace_and_go_on_without_it() {
+fn real_clients_download_through_the_node_leave_no_trace_and_fall_back_to_upstream() {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("target/language-tools");
     assert!(tools.join("bin/hf").exists(), "tests/run installs the clients for this test");
     let (lan, dir, authority) = (Lan::new(2), TempDir::new().unwrap(), Authority::default());
@@ -63,7 +63,8 @@ fn real_clients_download_through_the_node_leave_no_trace_and_go_on_without_it() 
     let shell = |script: &str| client.shell(&format!("set -e; PATH={}/bin:$PATH\n{script}", tools.display()));
     std::fs::write(client.path("/etc/ssl/certs/ca-certificates.crt"), authority.pem()).unwrap();
     std::fs::write(client.shared().join("publish.py"), include_str!("../fixtures/publish_languages.py")).unwrap();
-    // The setup adds one file to conda's installation, which must not reach the shared copy.
+    // The setup adds one file to conda's installation. That file must not be written to the installation that tests
+    // share.
     shell(&format!(
         "rm -rf /etc/conda /etc/pixi /etc/profile.d/*; : >/etc/environment; python publish.py; mkdir /run/upper /run/work
          mount -t overlay -o lowerdir={0},upperdir=/run/upper,workdir=/run/work overlay {0}",

@@ -6,7 +6,7 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use crate::clients::{dnf_has, dnf_install, rpm_repository, run_command};
+use crate::clients::{package_downloaded_by_dnf, dnf_install, rpm_repository, run_command};
 use crate::repositories::{fetch_metadata, pool_path, publish};
 
 const QUERY: &str = "?repo=lab&arch=x86_64";
@@ -123,7 +123,7 @@ fn dnf_downloads_through_a_metalink() {
     for line in [&by_list, &by_list, &by_mirror] {
         let dir = TempDir::new().unwrap();
         run_command(&mut dnf_install(line, dir.path()));
-        assert!(dnf_has(dir.path()) == package, "{line}");
+        assert!(package_downloaded_by_dnf(dir.path()) == package, "{line}");
     }
     assert_eq!(one.sent(".rpm") + two.sent(".rpm"), package.len(), "the mirrors share one object");
 }

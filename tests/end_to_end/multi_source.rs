@@ -20,7 +20,7 @@ struct Fixture {
     lan: Lan,
     url: String,
     body: Vec<u8>,
-    /// The number of bytes that each holder had sent before the download.
+    /// The number of bytes that each of the two nodes with the object had sent before the download.
     before: [u64; 2],
     fetched: usize,
 }
@@ -55,7 +55,7 @@ impl Fixture {
         Self { site, origin, lan, url, body, before, fetched }
     }
 
-    /// Returns a client of the third node that has received the first bytes while both holders are sending.
+    /// Returns a connection to the third node that has received the first bytes while both other nodes are sending.
     fn client(&self) -> Connection {
         let host = self.lan.host(2);
         let mut client = Connection::over(host.connect((host.address(), 3142).into()).unwrap());

@@ -1,4 +1,4 @@
-//! Tests the mirror lists of live nodes, and real clients that use them.
+//! Tests the mirror lists that name the running nodes of a site, and real clients that use those lists.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,8 @@ use imirror_tests::sha256;
 use tempfile::TempDir;
 
 use crate::clients::{
-    apt_download, apt_get, apt_update, deb_repository, dnf_has, dnf_install, rpm_repository, run_command,
+    apt_download, apt_get, apt_update, deb_repository, dnf_install, package_downloaded_by_dnf, rpm_repository,
+    run_command,
 };
 use crate::lan_site::start_site;
 
@@ -88,7 +89,7 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     for line in [format!("mirrorlist={lists}/mirrorlist/right"), format!("metalink={lists}/metalink/right")] {
         let dir = TempDir::new().unwrap();
         run_command(&mut dnf_install(&line, dir.path()));
-        assert!(dnf_has(dir.path()) == package, "{line}");
+        assert!(package_downloaded_by_dnf(dir.path()) == package, "{line}");
     }
     assert_eq!(origin.sent(".rpm"), package.len(), "from the node, not from upstream");
     // The node keeps upstream's digest of the top-level metadata, so the client detects the mismatch itself.
@@ -102,7 +103,7 @@ fn dnf_downloads_through_a_mirrorlist_and_a_metalink() {
     drop(node);
     let dir = TempDir::new().unwrap();
     run_command(&mut dnf_install(&format!("metalink=file://{}", saved.display()), dir.path()));
-    assert!(dnf_has(dir.path()) == package);
+    assert!(package_downloaded_by_dnf(dir.path()) == package);
     assert_eq!(origin.sent(".rpm"), 2 * package.len());
 }
 
@@ -147,7 +148,7 @@ fn apt_downloads_through_a_mirror_list() {
 
 /// Requests the setup script from the first node using eight client addresses on host 2. Returns the nodes that each
 /// script names.
-fn set_up_with(lan: &Lan) -> Vec<Vec<String>> {
+fn nodes_in_setup_scripts(lan: &Lan) -> Vec<Vec<String>> {
     let lines = "for i in 21 22 23 24 25 26 27 28; do
         ip address replace 10.77.0.$i/24 dev eth0
         curl -sSf --interface 10.77.0.$i http://10.77.0.1:3142/-/setup | sed -n \"1s/^IMIRROR_SITE='\\(.*\\)'$/\\1/p\"
@@ -162,12 +163,12 @@ fn setup_distributes_clients_among_the_nodes() {
     let lan = Lan::new(3);
     let nodes = start_site(&lan, 2);
     let own = String::from("10.77.0.1:3142");
-    let given = set_up_with(&lan);
+    let given = nodes_in_setup_scripts(&lan);
     assert_eq!(given.len(), 8);
     assert!(given.iter().all(|nodes| nodes.len() == 2 && nodes.contains(&own)), "{given:?}");
     let first = given.iter().filter(|nodes| nodes[0] == own).count();
     assert!((3..=5).contains(&first), "clients are spread evenly: {given:?}");
-    assert_eq!(set_up_with(&lan), given, "each client keeps its nodes");
+    assert_eq!(nodes_in_setup_scripts(&lan), given, "each client keeps its nodes");
     // A machine that runs a node uses its own node.
     for (host, url) in [(0, "http://localhost:3142"), (0, "http://10.77.0.2:3142"), (1, "http://10.77.0.1:3142")] {
         let script = run_command(lan.run_in(host, "curl").args(["-sSf", &format!("{url}/-/setup")]));
@@ -195,7 +196,7 @@ fn setup_distributes_clients_among_the_nodes() {
     assert_eq!(output, "lab1:3142\n");
 
     nodes[1].signal("-KILL");
-    nodes[0].wait_for(|| set_up_with(&lan).iter().all(|nodes| *nodes == [own.clone()]));
+    nodes[0].wait_for(|| nodes_in_setup_scripts(&lan).iter().all(|nodes| *nodes == [own.clone()]));
 }
 
 #[test]

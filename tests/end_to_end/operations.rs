@@ -95,7 +95,7 @@ fn shutdown_serves_a_client_that_has_just_connected() {
 }
 
 #[test]
-fn a_second_signal_stops_at_once_and_nothing_is_lost() {
+fn second_signal_stops_the_node_at_once_and_loses_nothing() {
     let origin = Origin::start();
     let mut node = Node::start(&[origin.address()], "");
     let body = content(3, 3_000_000);

@@ -8,7 +8,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use super::clients::{apt_install, apt_update, dnf_has, dnf_install, run_command};
+use super::clients::{apt_install, apt_update, package_downloaded_by_dnf, dnf_install, run_command};
 use super::site::site_with;
 
 const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
@@ -501,5 +501,5 @@ fn dnf_installs_listed_packages_while_upstream_is_down() {
     origin.set_down(true);
     let client = tree.path().join("second");
     run_command(&mut dnf_install(&lines, &client));
-    dnf_has(&client);
+    package_downloaded_by_dnf(&client);
 }

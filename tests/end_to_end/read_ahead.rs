@@ -1,5 +1,5 @@
-//! Read-ahead in a client's pipeline. The origin withholds its responses until the test releases them, so the requests
-//! that it has seen by then are concurrent.
+//! Tests that the node starts a client's pipelined requests before their turn (read-ahead). The origin withholds its
+//! responses until the test releases them, so the requests that the origin has received by then are concurrent.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use crate::site::start_site;
 
-/// The current request and the initial window of nine.
+/// The number of requests that the node starts at first: the current request and nine that it reads ahead.
 const INITIAL_WINDOW: usize = 10;
 
 fn start_origin_and_node() -> (Origin, Node) {

@@ -15,7 +15,7 @@ use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
 use crate::disk::holder_and_full_node;
-use crate::site::{live_node_count, start_member};
+use crate::site::{live_node_count, configure_member};
 
 /// A certificate authority for test registries, and the directory from which the node reads its certificate.
 struct Fixture {
@@ -53,7 +53,7 @@ fn reason(response: &Response) -> String {
 }
 
 #[test]
-fn same_digest_is_one_object_everywhere() {
+fn same_digest_is_cached_once_for_all_registries() {
     let world = Fixture::new();
     let (one, other) = (Registry::start(&world.authority), Registry::start(&world.authority));
     let layer = content(1, 1_000_000);
@@ -177,7 +177,7 @@ fn rate_limited_registry_is_paused_for_the_whole_site() {
     let addresses: Vec<SocketAddr> = (0..2).map(|_| free_port()).collect();
     let nodes: Vec<Node> = (0..2)
         .map(|place| {
-            let mut node = world.trusting(start_member(place, &addresses, &registry.addresses(), ""));
+            let mut node = world.trusting(configure_member(place, &addresses, &registry.addresses(), ""));
             node.run();
             node
         })
@@ -256,7 +256,7 @@ fn node_with_a_full_disk_serves_a_manifest_from_a_peer() {
         assert_eq!((got.status, &got.body), (200, &expected));
     }
     registry.set_down(true);
-    // The holder announces the tag to its peers shortly after it has cached it.
+    // The node that has cached the manifest announces the tag to its peers after a short delay.
     full.wait_for(|| get(&full, &registry, "lab/a/manifests/1").body == expected);
 }
 
@@ -286,7 +286,7 @@ fn purged_tag_is_not_served_while_the_registry_is_down() {
 }
 
 #[test]
-fn single_429_without_a_time_is_retried_and_starts_no_pause() {
+fn single_429_without_retry_after_is_retried_and_does_not_pause_the_registry() {
     let world = Fixture::new();
     let registry = Registry::start(&world.authority);
     let [_, digest] = registry.push("lab/a:1", content(1, 1000));

@@ -10,7 +10,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use super::clients::{apt_get, deb_repository, dnf_has, dnf_install, rpm_repository, run_command};
+use super::clients::{apt_get, deb_repository, package_downloaded_by_dnf, dnf_install, rpm_repository, run_command};
 use super::site::site_with;
 
 pub(crate) const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";
@@ -206,7 +206,7 @@ fn package_from_newer_unrequested_metadata_is_served_correctly() {
     }
 }
 
-/// This happens with reproducible builds on a server that sends no ETags.
+/// The date stays the same for reproducible builds. This server sends no ETags either.
 #[test]
 fn metadata_updates_are_detected_although_the_date_never_changes() {
     let origin = Origin::start();
@@ -434,8 +434,13 @@ fn metadata_overrides_a_checksum_in_a_file_name() {
     assert!(node.get(&origin.url(&format!("/r/{path}"))).body == list);
 }
 
-/// Uses two mirrors of one repository, with one client for each.
-fn by_two_mirrors(tree: &Path, package: &Path, suffix: &str, client: impl Fn(&Node, &Origin, &Path) -> Vec<u8>) {
+/// Runs `client` once for each of two mirrors of one repository.
+fn run_client_for_each_of_two_mirrors(
+    tree: &Path,
+    package: &Path,
+    suffix: &str,
+    client: impl Fn(&Node, &Origin, &Path) -> Vec<u8>,
+) {
     let (one, two) = (Origin::start(), Origin::start());
     one.put_tree(tree);
     two.put_tree(tree);
@@ -452,7 +457,7 @@ fn by_two_mirrors(tree: &Path, package: &Path, suffix: &str, client: impl Fn(&No
 fn apt_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
     let package = deb_repository(tree.path());
-    by_two_mirrors(&tree.path().join("repo"), &package, ".deb", |node, origin, dir| {
+    run_client_for_each_of_two_mirrors(&tree.path().join("repo"), &package, ".deb", |node, origin, dir| {
         apt_get(&format!("http://{}", origin.address()), &format!("http://{}", node.address()), dir)
     });
 }
@@ -461,10 +466,10 @@ fn apt_with_two_mirrors_causes_one_download() {
 fn dnf_with_two_mirrors_causes_one_download() {
     let tree = TempDir::new().unwrap();
     let package = rpm_repository(tree.path());
-    by_two_mirrors(&tree.path().join("repo"), &package, ".rpm", |node, origin, dir| {
+    run_client_for_each_of_two_mirrors(&tree.path().join("repo"), &package, ".rpm", |node, origin, dir| {
         let lines = format!("baseurl=http://{}\nproxy=http://{}\n", origin.address(), node.address());
         run_command(&mut dnf_install(&lines, dir));
-        dnf_has(dir)
+        package_downloaded_by_dnf(dir)
     });
 }
 
@@ -650,7 +655,7 @@ fn generated_metalink_names_the_current_metadata() {
     assert!(names(&std::fs::read(&root).unwrap()));
     let dir = TempDir::new().unwrap();
     run_command(&mut dnf_install(&format!("metalink=http://{}/-/metalink/lab", node.address()), dir.path()));
-    assert!(dnf_has(dir.path()) == package);
+    assert!(package_downloaded_by_dnf(dir.path()) == package);
     // If the mirror is down, the metalink is not delayed for long and describes the cached metadata.
     origin.set_down(true);
     assert!(names(&std::fs::read(&root).unwrap()));

@@ -266,7 +266,7 @@ fn downloaded_files(dir: &Path) -> Vec<(String, Vec<u8>)> {
     files.iter().map(read).collect()
 }
 
-fn hammer(
+fn run_clients_while_republishing(
     form: &str,
     make: fn(u64, &Key) -> Generation,
     once: impl Fn(&str, &Origin, &Path, &Key) -> Vec<(String, Vec<u8>)> + Sync,
@@ -313,7 +313,7 @@ fn hammer(
 
 #[test]
 fn apt_never_fails_while_a_repository_is_republished() {
-    hammer("deb", deb_generation, |node, origin, dir, key| {
+    run_clients_while_republishing("deb", deb_generation, |node, origin, dir, key| {
         let sources =
             format!("deb [arch=amd64 signed-by={}] {} stable main\n", key.public().display(), origin.url("/d"));
         let proxy = format!("http://{node}");
@@ -325,7 +325,7 @@ fn apt_never_fails_while_a_repository_is_republished() {
 
 #[test]
 fn dnf_never_fails_while_a_repository_is_republished() {
-    hammer("rpm", rpm_generation, |node, origin, dir, _| {
+    run_clients_while_republishing("rpm", rpm_generation, |node, origin, dir, _| {
         let lines = format!("baseurl={}\nproxy=http://{node}\n", origin.url("/r"));
         run_command(dnf_command(&lines, dir).args(["--refresh", "install", "--downloadonly"]).args(NAMES));
         downloaded_files(&dir.join("cache"))

@@ -11,7 +11,7 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 
 #[test]
-fn proxy_and_mirror_path_are_one_object() {
+fn proxy_request_and_mirror_path_share_one_cached_object() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");
     let body = content(1, 100_000);

@@ -98,7 +98,7 @@ pub(super) struct SilentNode(TcpListener, Cell<usize>);
 
 impl SilentNode {
     /// Starts the fake node and makes it the only node of `client`.
-    pub(super) fn named_to(client: &Machine) -> Self {
+    pub(super) fn start_as_only_node_of(client: &Machine) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         client.sh(&format!("cd /usr/local/lib/imirror; rm -f site; echo {} >nodes", listener.local_addr().unwrap()));
@@ -112,8 +112,8 @@ impl SilentNode {
     }
 }
 
-/// Runs two clients one after the other, and then the second without the node and with it again. `BASE` in `files` is
-/// replaced with the repository URL.
+/// Sets up two clients and downloads with each in turn. The second client then downloads while the node is down, and
+/// again when it is back. `BASE` in `files` is replaced with the repository URL.
 fn check_setup_command(files: &[(&'static str, &str)]) {
     let tree = TempDir::new().unwrap();
     let package = signed_deb_repository(tree.path());
@@ -286,7 +286,7 @@ fn apt_tries_an_unresponsive_node_once_per_run() {
     for path in ["/dists/stable/InRelease", PACKAGES] {
         redirector.put(path, Page::new(Vec::new()).with_misbehaviour(Misbehaviour::MovedTo(lab.origin.url(path))));
     }
-    let silent = SilentNode::named_to(&lab.client);
+    let silent = SilentNode::start_as_only_node_of(&lab.client);
     let (own, other) = (lab.origin.url(""), redirector.url(""));
     lab.client.sh(&format!("sed -i s,{own},{other}, /etc/apt/sources.list"));
     for runs in 1..=2 {
@@ -364,7 +364,7 @@ fn apt_waits_for_a_busy_mirror() {
     });
 }
 
-/// Each client must fetch these files directly over HTTPS.
+/// The files in this test must bypass the cache: each client fetches them directly over HTTPS.
 #[test]
 fn files_excluded_from_the_node_are_fetched_directly_by_apt() {
     const TOKEN: &str = "hV7sQ2pLx9KdTz4R";

@@ -109,7 +109,7 @@ fn package_named_like_a_subcommand_still_uses_the_node() {
     for system in System::BOTH {
         let site = Site::new(system);
         assert!(!site.bypasses_node("repoquery check"), "{system:?}");
-        let silent = SilentNode::named_to(&site.client);
+        let silent = SilentNode::start_as_only_node_of(&site.client);
         site.bypasses_node("clean all");
         assert_eq!(silent.connection_count(), 0, "{system:?}");
     }
@@ -159,7 +159,7 @@ fn cached_metadata_is_usable_with_and_without_the_node() {
 fn unresponsive_node_is_tried_once() {
     for system in System::BOTH {
         let site = Site::new(system);
-        let silent = SilentNode::named_to(&site.client);
+        let silent = SilentNode::start_as_only_node_of(&site.client);
         assert!(site.bypasses_node_again(""));
         assert_eq!(silent.connection_count(), 1);
     }
@@ -196,7 +196,7 @@ fn private_url_is_never_sent_to_a_node() {
     assert_eq!(output.matches("or a token, which are never sent to a node").count(), private.len(), "{output}");
 }
 
-/// microdnf and PackageKit read these copies, and their effective settings cannot be queried.
+/// microdnf and PackageKit read copies of the repository files, because their effective settings cannot be queried.
 #[test]
 fn repository_copies_keep_https_for_unsigned_content() {
     let site = Site::new(System::Stable);

@@ -76,7 +76,7 @@ fn unusual_environment_neither_disturbs_the_hooks_nor_is_changed_by_them() {
             if shell == "bash" { "'BASH_FUNC_grep%%=() { false; }' 'BASH_FUNC_read%%=() { :; }'" } else { "" };
         let unusual = format!("umask 077; env -i {UNUSUAL_VARIABLES} {functions} PATH=/nowhere TMPDIR=/nowhere");
         let update = format!("env {UNUSUAL_VARIABLES} apt-get -qq update --error-on=any 2>&1");
-        // apt runs shell scripts of its own, about whose locale bash complains.
+        // apt runs shell scripts of its own, and bash prints a warning about the invalid locale when it runs them.
         assert!(shell == "bash" || lab.client.sh(&update).is_empty(), "{}", lab.client.sh(&update));
         for wrapper in ["zypper", "pacman", "apk"] {
             let report = format!("\"$(command -v {wrapper})\" --imirror 2>&1");
@@ -201,7 +201,8 @@ fn apt_fetches_packages_of_an_unsigned_https_source_by_digest() {
         let report = set_up(fake_node.address());
         assert!(report.contains("Not cached: [") && report.contains("runs an earlier version"), "{report}");
         let path = format!("/by-digest/sha256:{}/{}{PACKAGE}", sha256(&package), origin.address());
-        // The forged file has the server's date, so apt would resume it from there.
+        // The forged file has the same date as the server's file, so apt would resume a partial forged file from the
+        // server.
         let forged = Page { body: vec![0; package.len()].into(), ..origin.page(PACKAGE) };
         for (case, page, expected) in [
             ("the right file", origin.page(PACKAGE), 0),

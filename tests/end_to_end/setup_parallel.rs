@@ -1,4 +1,5 @@
-//! A client that has been set up sends more requests at once to a node, and never more than before to a mirror.
+//! Tests that a client that has been set up sends more concurrent requests to a node, but never more to a mirror than
+//! it did before the setup.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};

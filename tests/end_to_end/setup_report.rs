@@ -18,7 +18,7 @@ const MANAGERS: [(&str, &str, &str, &str); 5] = [
     ("apk", "/apk/x86_64/APKINDEX.tar.gz", "index", "libfetch"),
 ];
 
-/// Creates an HTTPS origin with this metadata, and a client that has all five repositories.
+/// Creates an HTTPS origin with the metadata in `MANAGERS`, and a client that has all five repositories.
 fn server_and_client(system: System, authority: &Authority, is_curl_there: bool) -> (Origin, Machine) {
     let origin = Origin::start_tls(authority.server("127.0.0.1", (2000, 2100)));
     for (_, root, text, _) in MANAGERS {

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::clients::{pacman_repository, rpm_repository, run_command};
 use crate::setup::System;
-use crate::setup_wrappers::{GLIBC, package_that_adds_others};
+use crate::setup_wrappers::{GLIBC, package_that_adds_a_service_and_repository};
 
 /// A client, a node, and an origin that serves the same repositories under `one` and `two`.
 struct Site {
@@ -27,7 +27,7 @@ impl Site {
     /// Creates the site without running setup. `BASE` in `files` is replaced with the origin's URL.
     fn new(system: System, files: &[(&str, &str)]) -> Self {
         let (lan, tree) = (Lan::new(2), TempDir::new().unwrap());
-        package_that_adds_others(tree.path());
+        package_that_adds_a_service_and_repository(tree.path());
         rpm_repository(tree.path());
         pacman_repository(tree.path());
         let origin = Origin::start_on(lan.uplink().listen());
@@ -129,7 +129,8 @@ impl Site {
         self.bypasses_node(&format!("/{server}/repodata/repomd.xml"), || self.libdnf(&format!("refresh {id}")))
     }
 
-    /// Waits until the copy of `file` uses a node for `by_node` repositories and systemd is watching for changes again.
+    /// Waits until the service's copy of `file` points `by_node` repositories at a node, and systemd is watching for
+    /// changes again.
     fn wait_for_copy(&self, file: &str, by_node: usize) {
         let done = format!(
             "[ $(grep -c ^baseurl=http://{} /run/imirror-client/dnf/repos.d{file}) = {by_node} ]
@@ -170,7 +171,8 @@ fn packagekit_on_libdnf_uses_the_node_for_the_current_repositories() {
     assert!(site.client.shell("ls -A /etc/yum.repos.d") == "lab.repo\n");
 }
 
-/// GNOME Software upgrades the system this way. The releases are named after the origin's directories.
+/// GNOME Software upgrades the system by requesting another release from PackageKit. The releases in this test are
+/// named after the origin's directories.
 #[test]
 fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
     let mut site = with_packagekit_on_libdnf();
@@ -210,7 +212,8 @@ fn packagekit_gets_the_requested_release_and_keeps_its_mirror_lists() {
             assert!(root.ends_with(&format!("<!-- {release} -->")), "{id} {release}");
         }
         if !is_node_off {
-            // Remove the program and mask its service, so that the copies are no longer updated.
+            // Remove the imirror program and mask its service, so that the copies of the repository files are no longer
+            // updated.
             site.client.shell("rm -r /usr/local/lib/imirror; ln -sf /dev/null /etc/systemd/system/imirror-dnf.service; systemctl daemon-reload");
             site.node.stop();
         }
@@ -266,8 +269,8 @@ fn service_without_a_configuration_copy_is_reported_and_left_unchanged() {
 
 // --- dnf5 without its plugin
 
-/// Also removes the `local` plugin, which only Debian enables and which fails after each transaction without
-/// createrepo_c.
+/// Removes dnf5's `actions` plugin. Also removes the `local` plugin, which only Debian enables and which fails after
+/// each transaction without createrepo_c.
 const REMOVE_PLUGIN: &str = "rm /usr/lib/*/libdnf5/plugins/actions.so /etc/dnf/libdnf5-plugins/actions.conf /etc/dnf/libdnf5-plugins/local.conf";
 const MAKECACHE: (&str, &str) =
     ("/usr/lib/systemd/system/dnf5-makecache.service", "[Service]\nType=oneshot\nExecStart=/usr/bin/dnf5 makecache\n");

@@ -116,7 +116,7 @@ fn socket_unit_holds_the_port_and_tools_work_whatever_happens_to_the_proxy() {
     client.wait_for("the list follows", || !client.succeeds("grep /one /etc/ostree/imirror/ostree-os"));
     client.shell(&format!("{PULL}; sed -i 's|^\\(url=.*\\)/two$|\\1/one|' /etc/ostree/remotes.d/os.conf"));
 
-    // With a damaged binary, OSTree falls back at once, and pip loses its setting.
+    // If the imirror binary is damaged, OSTree falls back to upstream at once, and pip no longer uses the local proxy.
     let binary = "/usr/local/lib/imirror/imirror";
     client.shell(&format!(
         "systemctl stop imirror-proxy.service; mv {binary} {binary}.good; head -c 4096 {binary}.good >{binary}
@@ -152,7 +152,7 @@ fn python_proxy_is_replaced_only_by_a_proxy_that_works() {
     client.shell(&format!("test ! -e /etc/pip.conf; {PULL}; {INSTALL}"));
     assert_eq!(site.direct_wheel_requests(), 0, "pip stays set up");
 
-    // The script can undo all of it without the binary.
+    // The setup script can undo the whole setup without the imirror binary.
     client.shell(&format!("rm /usr/local/lib/imirror/imirror; {SETUP} --undo"));
     assert_eq!((client.shell(LIST_FILES), site.running_units()), (before, String::new()));
 }

@@ -108,7 +108,7 @@ fn dying_node(lab: &Lab, suffix: &'static str) -> SocketAddr {
     address
 }
 
-fn ask_instead(client: &Machine, node: SocketAddr) {
+fn set_only_node(client: &Machine, node: SocketAddr) {
     client.sh(&format!("rm -f /usr/local/lib/imirror/site; echo {node} >/usr/local/lib/imirror/nodes"));
 }
 
@@ -154,7 +154,7 @@ fn zypper_uses_the_node_and_falls_back_when_it_dies() {
         }
         assert_eq!(lab.fetched(), (0, 1), "two downloads through the node, one from upstream");
         // zypper falls back to upstream within the same run, without restarting the transaction.
-        ask_instead(&client, dying_node(&lab, ".rpm"));
+        set_only_node(&client, dying_node(&lab, ".rpm"));
         let output = zypper_downloads(&client, "");
         assert!(output.contains(&lab.digest()) && output.matches("Loading repository data").count() == 1, "{output}");
         assert_eq!(lab.fetched(), (1, 1));
@@ -273,7 +273,7 @@ fn zypper_refreshes_its_services_as_before() {
 
 /// Adds the package `more` to the repository tree. Like openSUSE's repository package, it adds a service and a
 /// repository when installed.
-pub(super) fn package_that_adds_others(tree: &Path) -> PathBuf {
+pub(super) fn package_that_adds_a_service_and_repository(tree: &Path) -> PathBuf {
     const SPEC: &str = "Name: more\nVersion: 1\nRelease: 1\nSummary: test\nLicense: MIT\nBuildArch: noarch\nAutoReq: no\n\
         %description\ntest\n%files\n%post -p <lua>\n\
         os.execute('ZYPP_READONLY_HACK=1 /usr/bin/zypper addservice dir:/srv/more more')\n\
@@ -288,7 +288,7 @@ pub(super) fn package_that_adds_others(tree: &Path) -> PathBuf {
 fn zypper_settings_added_by_a_package_are_kept() {
     for system in System::BOTH {
         let lab = Lab::of(system, |tree| {
-            let package = package_that_adds_others(tree);
+            let package = package_that_adds_a_service_and_repository(tree);
             signed_rpm_repository(tree);
             package
         });
@@ -364,7 +364,7 @@ fn pacman_uses_the_node_and_falls_back_when_it_dies() {
             assert!(output.contains(&lab.digest()), "{output}");
         }
         assert_eq!(lab.fetched(), (0, 1), "three downloads through the node, one from upstream");
-        ask_instead(&client, dying_node(&lab, ".pkg.tar.gz"));
+        set_only_node(&client, dying_node(&lab, ".pkg.tar.gz"));
         assert!(client.sh(PACMAN).contains(&lab.digest()));
         assert_eq!(lab.fetched(), (1, 1));
     }
@@ -500,7 +500,7 @@ fn apk_falls_back_when_the_node_dies_and_installs_nothing_twice() {
     let lab = Lab::new(apk_repository);
     let (client, _) = apk_client(&lab);
     client.sh("apk update");
-    ask_instead(&client, dying_node(&lab, "second-1.0-r0.apk"));
+    set_only_node(&client, dying_node(&lab, "second-1.0-r0.apk"));
     let output = client.sh("apk add first second");
     for package in ["first", "second"] {
         assert_eq!(output.matches(&format!("Installing {package}")).count(), 1, "{output}");
@@ -536,7 +536,7 @@ fn apk_keeps_its_exit_status_and_its_signals() {
 fn unresponsive_node_is_tried_once_per_run() {
     let lab = Lab::new(apk_repository);
     let (client, _) = apk_client(&lab);
-    let silent = SilentNode::named_to(&client);
+    let silent = SilentNode::start_as_only_node_of(&client);
     client.sh("apk update; apk add first second");
     assert_eq!((silent.connection_count(), lab.fetched()), (2, (1, 0)), "two runs");
 }

@@ -343,7 +343,7 @@ fn package_changed_through_the_node_is_requested_again() {
 }
 
 #[test]
-fn response_overtaken_by_a_change_is_not_stored() {
+fn response_is_not_stored_if_the_resource_changes_during_its_download() {
     let (old, new) = (content(1, 200_000), content(2, 200_000));
     for failure in [Misbehaviour::StallAt(100_000), Misbehaviour::NoResponse] {
         let (origin, node) = start_origin_and_node();

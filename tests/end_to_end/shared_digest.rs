@@ -1,4 +1,5 @@
-//! Requests for one digest at unrelated servers share a download, but not each other's failures.
+//! Tests that requests for one digest at unrelated servers share a download, and that one server's failure does not
+//! fail the request to the other.
 
 use std::thread;
 
@@ -44,11 +45,11 @@ fn silent_server_does_not_block_a_request_at_a_peer() {
 }
 
 #[test]
-fn stalled_download_is_continued_from_the_joiners_server() {
+fn stalled_download_is_continued_from_the_second_clients_server() {
     assert_healthy_server_delivers(Misbehaviour::StallAt(200_000), 1);
 }
 
 #[test]
-fn stalled_download_at_a_peer_is_continued_from_the_joiners_server() {
+fn stalled_download_at_a_peer_is_continued_from_the_second_clients_server() {
     assert_healthy_server_delivers(Misbehaviour::StallAt(200_000), 2);
 }

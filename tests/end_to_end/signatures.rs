@@ -113,7 +113,7 @@ fn sqv_or_gpgv_verifies_signatures_and_doctor_reports_if_neither_can() {
 }
 
 #[test]
-fn one_known_key_of_several_is_enough() {
+fn metadata_signed_with_several_keys_is_accepted_if_one_is_known() {
     let (key, stranger, origin) = (Key::new(), Key::new(), Origin::start());
     // Binary signatures are OpenPGP packets, so they can be concatenated.
     let both =

@@ -22,12 +22,12 @@ pub(crate) fn start_site(nodes: usize, origin: &Origin) -> Vec<Node> {
 
 /// Like `start_site`, with the extra configuration `more`.
 pub(crate) fn site_with(nodes: usize, origin: &Origin, more: &str) -> Vec<Node> {
-    wait_until_joined(not_joined(nodes, &[origin.address()], more))
+    wait_until_joined(start_nodes_without_waiting(nodes, &[origin.address()], more))
 }
 
 /// Like `start_site`, but the nodes are allowed to fetch from all of `origins`.
 pub(crate) fn site_at(nodes: usize, origins: &[&str]) -> Vec<Node> {
-    wait_until_joined(not_joined(nodes, origins, ""))
+    wait_until_joined(start_nodes_without_waiting(nodes, origins, ""))
 }
 
 fn wait_until_joined(site: Vec<Node>) -> Vec<Node> {
@@ -41,14 +41,14 @@ pub(crate) fn site_on(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(
     wait_until_joined(start_nodes(addresses, origins, more))
 }
 
-fn not_joined(nodes: usize, origins: &[&str], more: &str) -> Vec<Node> {
+fn start_nodes_without_waiting(nodes: usize, origins: &[&str], more: &str) -> Vec<Node> {
     let addresses: Vec<_> = (0..nodes).map(|_| free_port()).collect();
     start_nodes(&addresses, origins, |_| more.to_owned())
 }
 
 fn start_nodes(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) -> String) -> Vec<Node> {
     let start = |place: usize| {
-        let mut node = start_member(place, addresses, origins, &more(place));
+        let mut node = configure_member(place, addresses, origins, &more(place));
         node.run();
         node
     };
@@ -56,7 +56,7 @@ fn start_nodes(addresses: &[SocketAddr], origins: &[&str], more: impl Fn(usize) 
 }
 
 /// Creates, but does not start, node number `place` of a site at `addresses`.
-pub(crate) fn start_member(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
+pub(crate) fn configure_member(place: usize, addresses: &[SocketAddr], origins: &[&str], more: &str) -> Node {
     let seeds: Vec<_> = addresses.iter().map(ToString::to_string).collect();
     Node::new(addresses[place], origins, more)
         .with_variable("IMIRROR_NAME", NODE_NAMES[place])
@@ -204,7 +204,7 @@ fn concurrent_requests_across_the_site_share_one_fetch() {
 }
 
 #[test]
-fn another_node_takes_over_when_the_fetching_node_dies() {
+fn another_node_resumes_the_download_when_the_fetching_node_dies() {
     let origin = Origin::start();
     let mut site = start_site(3, &origin);
     let body = content(1, 5_000_000);
@@ -323,7 +323,7 @@ fn corrupt_peer_data_never_reaches_a_client() {
 }
 
 #[test]
-fn together_two_nodes_hold_more_than_one() {
+fn two_nodes_together_cache_more_objects_than_one_node() {
     const FILE_BYTES: usize = 2_000_000;
     let origin = Origin::start();
     let path = |name: &str| format!("/Packages/{name}-1-1.x86_64.rpm");

@@ -115,7 +115,7 @@ fn table_sums(browser: &mut Browser, section: &str) -> Value {
 }
 
 #[test]
-fn figures_add_up_even_while_a_node_is_down() {
+fn site_statistics_add_up_even_while_a_node_is_down() {
     let origin = Origin::start();
     let mut nodes = start_site(3, &origin);
     let url = origin.url("/pool/vlc_3.0_amd64.deb");
@@ -124,7 +124,7 @@ fn figures_add_up_even_while_a_node_is_down() {
         download(node, &url, 3);
         node.wait_for(|| node.status()["clients"][0]["requests"] == 3);
     }
-    // The first node has served nothing, so it depends on its peers for every figure.
+    // The first node has served nothing, so all statistics that it shows come from its peers.
     nodes[0].wait_for(|| nodes[0].status()["popular"][0]["copies"].as_u64() >= Some(2));
     let saved = nodes[1..].iter().map(|node| node.status()["traffic"]["bytes_saved"].as_u64().unwrap()).sum::<u64>();
     let totals = json!([6, 6_000_000, saved]);
@@ -151,7 +151,7 @@ fn figures_add_up_even_while_a_node_is_down() {
     nodes[0].stop();
     nodes[0].run();
     check_figures(&nodes[0]);
-    // A node that returns brings back the same figures, and nothing counts twice.
+    // When the stopped node returns, the statistics stay the same and no traffic is counted twice.
     nodes[1].run();
     nodes[0].wait_for(|| live_node_count(&nodes[0]) == 2);
     check_figures(&nodes[0]);
@@ -242,6 +242,6 @@ fn corrupt_package_is_a_checksum_mismatch_and_fails_a_strict_doctor() {
         strict.status.code() == Some(4) && findings.contains("warn  upstream        checksum mismatch"),
         "{strict:?}"
     );
-    // The machine can fail other checks, so only those decide the exit code without the option.
+    // Without `--strict`, only failed checks determine the exit code. Unrelated checks can fail on this machine.
     assert_eq!(node.doctor().status.success(), !findings.contains("FAIL"));
 }

@@ -153,11 +153,11 @@ fn top_level_metadata_is_not_served_before_it_is_parsed() {
     let mut written = std::fs::File::open(&pipe).unwrap();
     std::fs::remove_file(&pipe).unwrap();
     std::io::copy(&mut written, &mut std::io::sink()).unwrap();
-    node.wait_for(|| client_of_second(&node, &origin, &second));
+    node.wait_for(|| new_client_gets_second_generation(&node, &origin, &second));
 }
 
 /// Returns whether a new client gets the complete second generation.
-fn client_of_second(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
+fn new_client_gets_second_generation(node: &Node, origin: &Origin, hello: &[u8]) -> bool {
     let mut client = Client::connect(node);
     let (digest, day) = client.get_release(origin);
     day == 2 && client.get_packages(origin, &digest) == sha256(hello)
@@ -180,7 +180,7 @@ fn client_is_tracked_on_the_generation_that_it_revalidated() {
     // The client revalidates and gets a 304. After the next publication, it sends only a HEAD request.
     assert_eq!(ask("GET", &format!("If-Modified-Since: {} GMT", http_date(1))), 304);
     publish(&origin, 2, &[("hello", &second)]);
-    assert!(client_of_second(&node, &origin, &second));
+    assert!(new_client_gets_second_generation(&node, &origin, &second));
     assert_eq!(ask("HEAD", "Accept: */*"), 200);
     assert_eq!(slow.get_packages(&origin, &old), sha256(&first), "the client still has the first generation");
 }

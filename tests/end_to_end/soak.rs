@@ -18,7 +18,7 @@ use imirror_tests::node::{Node, flip_byte, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 
-use super::site::{live_node_count, start_member};
+use super::site::{live_node_count, configure_member};
 
 const NODE_COUNT: usize = 3;
 const MIRROR_COUNT: usize = 2;
@@ -107,7 +107,7 @@ impl Fault {
             Self::Kill(node) | Self::FlipBits(node) => node == outcome.node && has_failed,
             Self::Cut(mirror) | Self::Busy(mirror) => mirror == outcome.mirror && has_failed,
             Self::Damage(_) if !outcome.is_base_package => false,
-            // The client gets no worse than it would get from its mirror directly.
+            // The result must be no worse than what the client would get directly from its mirror.
             Self::Damage(mirror) if mirror == outcome.mirror => outcome.verdict != Verdict::WrongBytes,
             // Clients of all mirrors share one download, and its checksum is only known at its end. The node then
             // interrupts the responses, but a range from the middle has already been sent.
@@ -204,7 +204,7 @@ impl Site {
         let addresses: Vec<_> = (0..NODE_COUNT).map(|_| free_port()).collect();
         let mirrors: Vec<_> = internet.mirrors.iter().map(Origin::address).collect();
         let start = |index| {
-            let node = start_member(index, &addresses, &mirrors, "")
+            let node = configure_member(index, &addresses, &mirrors, "")
                 .with_variable("IMIRROR_CACHE_SIZE", CACHE_SIZE)
                 .with_variable("IMIRROR_MEMORY_SIZE", "256KiB");
             let namespace = Namespace::new();

@@ -74,7 +74,7 @@ pub(crate) fn fetch_through_squid(squid: &Squid, origin: &Origin, number: u32) -
 }
 
 /// Fetches new packages until Squid uses a route that matches `wanted`.
-fn until_fetched(squid: &Squid, origin: &Origin, from: u32, wanted: impl Fn(&str) -> bool) {
+fn fetch_until_route_matches(squid: &Squid, origin: &Origin, from: u32, wanted: impl Fn(&str) -> bool) {
     let next = Cell::new(from);
     squid.wait_for("a matching route", || {
         next.set(next.get() + 1);
@@ -118,7 +118,7 @@ fn packages_go_through_the_nodes_and_direct_when_all_are_gone() {
     }
     assert_eq!(fetch_through_squid(&squid, &origin, 80), "HIER_DIRECT/127.0.0.1");
     site[0].run();
-    until_fetched(&squid, &origin, 100, |asked| asked == "CARP/127.0.0.2");
+    fetch_until_route_matches(&squid, &origin, 100, |asked| asked == "CARP/127.0.0.2");
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
     node.kill();
     for (name, helper) in [("squid-rewrite", &mut rewrite), ("squid-store-id", &mut store_id)] {
         helper.0.stdin.as_ref().unwrap();
-        node_is_removed(helper, &url);
+        wait_until_helper_notices_stopped_node(helper, &url);
         let (responses, took) = helper.responses_to(many(100_000));
         assert!(responses.lines().enumerate().all(|(i, line)| line == format!("{i} ERR")));
         eprintln!("{name} without a node: {:.0} lines a second", 1e5 / took.as_secs_f64());
@@ -245,7 +245,7 @@ fn helpers_respond_at_once_and_change_nothing_without_a_node() {
 }
 
 /// Waits until the Squid helper notices that its node has stopped. The first request can arrive before it does.
-fn node_is_removed(helper: &mut HelperProcess, url: &str) {
+fn wait_until_helper_notices_stopped_node(helper: &mut HelperProcess, url: &str) {
     while helper.respond_to(url) != "ERR\n" {}
 }
 
@@ -280,9 +280,9 @@ fn packages_are_rewritten_to_the_node_while_it_is_up() {
     node.stop();
     assert_eq!(fetch_through_squid(&squid, &origin, 2), "HIER_DIRECT/127.0.0.1");
     node.run();
-    until_fetched(&squid, &origin, 10, |asked| asked == "HIER_DIRECT/127.0.0.2");
+    fetch_until_route_matches(&squid, &origin, 10, |asked| asked == "HIER_DIRECT/127.0.0.2");
     node.kill();
-    until_fetched(&squid, &origin, 1000, |asked| asked == "HIER_DIRECT/127.0.0.1");
+    fetch_until_route_matches(&squid, &origin, 1000, |asked| asked == "HIER_DIRECT/127.0.0.1");
 
     node.run();
     squid.stop();

@@ -12,7 +12,7 @@ fn start_origin_and_node() -> (Origin, Node) {
 }
 
 #[test]
-fn damage_under_a_stopped_or_running_node_is_healed() {
+fn cache_damage_is_repaired_whether_the_node_was_stopped_or_running() {
     let (origin, mut node) = start_origin_and_node();
     let (small, large) = (content(1, 20_000), content(2, 2_000_000));
     let paths = ["/a_1.deb", "/b_1.deb"];

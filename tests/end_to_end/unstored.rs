@@ -1,4 +1,4 @@
-//! Content that a node does not store gets the same revalidation and digest checks as content that it stores.
+//! Tests that content that a node does not cache gets the same revalidation and digest checks as cached content.
 
 use imirror_tests::content;
 use imirror_tests::http::Response;
@@ -7,12 +7,12 @@ use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish};
-use super::site::{live_node_count, site_at, start_member};
+use super::site::{live_node_count, site_at, configure_member};
 
 /// Starts a site of two nodes. The cache of the second is a small file system of its own.
 fn site_with_small_disk(origin: &Origin) -> (Node, Node) {
     let addresses = [free_port(), free_port()];
-    let [mut peer, small] = [0, 1].map(|place| start_member(place, &addresses, &[origin.address()], ""));
+    let [mut peer, small] = [0, 1].map(|place| configure_member(place, &addresses, &[origin.address()], ""));
     let namespace = Namespace::new();
     namespace.mount_memory(&small.dir().join("cache"), "size=32m");
     let mut small = small.inside(namespace);
@@ -83,7 +83,7 @@ fn package_damaged_in_transit_is_not_served_after_the_mirror_recovers() {
 }
 
 #[test]
-fn disputed_package_is_passed_on_only_from_the_clients_mirror() {
+fn package_that_contradicts_its_checksum_is_passed_through_only_from_the_clients_mirror() {
     let (own, other) = (Origin::start(), Origin::start());
     let (listed, rebuilt) = (content(1, 20_000), content(2, 20_000));
     let node = Node::start(&[own.address(), other.address()], "");

@@ -15,7 +15,7 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::squid::Squid;
 use imirror_tests::tls::Authority;
 
-use crate::clients::{dnf_has, dnf_install, find_files, rpm_repository, run_command};
+use crate::clients::{package_downloaded_by_dnf, dnf_install, find_files, rpm_repository, run_command};
 
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 const ADDRESS: &str = "127.0.0.1";
@@ -341,7 +341,7 @@ fn redirect_to_plain_http_is_followed_only_with_a_known_digest() {
     for _ in 0..2 {
         let dir = tempfile::tempdir().unwrap();
         run_command(&mut dnf_install(&base, dir.path()));
-        assert!(dnf_has(dir.path()) == package);
+        assert!(package_downloaded_by_dnf(dir.path()) == package);
     }
     assert_eq!(plain.sent(".rpm"), package.len(), "the second client gets it from the node");
 }

@@ -366,7 +366,7 @@ fn empty_web_ui_shows_the_setup_command() {
 
 /// Returns a history file with a month of traffic in the format of an earlier version. It has 104-byte records at fixed
 /// offsets: two for the total, followed by rings with 10-second, 5-minute and one-hour intervals.
-fn month_of_an_earlier_version() -> Vec<u8> {
+fn month_of_history_in_the_previous_format() -> Vec<u8> {
     let record = |start: u64, hit: u64, miss: u64| {
         let numbers = [start, 0, hit, 0, miss, hit + miss, 0, 20, 15, 5, 0, 1000];
         let headers: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
@@ -396,7 +396,7 @@ fn a_month_of_traffic_is_shown_from_its_beginning() {
     drop(download);
     node.stop();
     std::fs::remove_file(node.dir().join("state/traffic")).unwrap();
-    std::fs::write(node.dir().join("state/history"), month_of_an_earlier_version()).unwrap();
+    std::fs::write(node.dir().join("state/history"), month_of_history_in_the_previous_format()).unwrap();
     node.run();
     let mut browser = Browser::start();
     browser.open(&format!("http://{}/-/", node.address()));
@@ -421,7 +421,7 @@ fn savings_of_a_departed_node_are_still_counted() {
     origin.put("/pool/vlc_3.0.21_amd64.deb", Page::new(content(1, 1_000_000)));
     let install = |node: &Node| assert_eq!(node.get(&origin.url("/pool/vlc_3.0.21_amd64.deb")).body.len(), 1_000_000);
     (0..4).for_each(|_| install(&nodes[1]));
-    // A node sends its counts to its peers before it stops, even if nobody has viewed them.
+    // A node sends its traffic totals to its peers before it stops, even if nobody has viewed the totals.
     nodes[1].stop();
     assert_eq!(saved_bytes(&nodes[0]), 3_000_000);
     nodes[1].run();

@@ -31,7 +31,7 @@ done
 tc qdisc replace dev br0 root tbf rate 80mbit burst 16kb latency 50ms
 tc qdisc replace dev br1 root tbf rate 16mbit burst 16kb latency 50ms";
 
-/// Returns the bytes that have crossed the link to the annex in both directions.
+/// Returns the bytes that have crossed the slow link to the second building (the annex) in both directions.
 fn bytes_on_thin_link(lan: &Lan) -> u64 {
     let shown: serde_json::Value = serde_json::from_str(&lan.shell("ip -json -stats link show dev br1", &[])).unwrap();
     ["rx", "tx"].iter().map(|direction| shown[0]["stats64"][direction]["bytes"].as_u64().unwrap()).sum()
@@ -49,7 +49,7 @@ fn start_nodes(lan: &Lan, settings: &[&str]) -> Vec<Node> {
 }
 
 #[test]
-fn package_crosses_a_thin_link_once_although_the_annex_requests_it_first() {
+fn package_crosses_a_slow_link_once_although_the_remote_zone_requests_it_first() {
     let lan = Lan::new(3);
     lan.shell(ANNEX_SCRIPT, &[]);
     let (origin, dir) = (start_origin(&lan), tempfile::tempdir().unwrap());
@@ -132,7 +132,7 @@ fn node_without_the_metadata_shares_the_download_of_a_node_that_has_it() {
 }
 
 #[test]
-fn rate_limit_for_copies_holds_on_the_wire() {
+fn replication_traffic_stays_within_its_rate_limit() {
     let lan = Lan::new(2);
     let origin = start_origin(&lan);
     let site = start_nodes(&lan, &["[replication]\nrate_limit = \"200KiB/s\"\n"; 2]);

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// The holder script. It mounts a private `/run/netns`, reports that it is ready, waits, and then kills the processes
-/// on all hosts.
+/// The script of the process that keeps the LAN alive. It mounts a private `/run/netns`, reports that it is ready,
+/// waits, and then kills the processes on all hosts.
 const NAMESPACE_HOLDER_SCRIPT: &str = "
 mkdir -p /run/netns
 mount -t tmpfs tmpfs /run/netns
@@ -91,15 +91,15 @@ pub struct Host {
 impl Lan {
     /// Creates `n` hosts with the addresses `10.77.0.1`, `fd77::1`, `fe80::1` and so on.
     pub fn new(n: usize) -> Self {
-        Self::cabled(n, true)
+        Self::create_hosts(n, true)
     }
 
     /// Creates `n` hosts without IPv4.
     pub fn ipv6_only(n: usize) -> Self {
-        Self::cabled(n, false)
+        Self::create_hosts(n, false)
     }
 
-    fn cabled(n: usize, ipv4: bool) -> Self {
+    fn create_hosts(n: usize, ipv4: bool) -> Self {
         assert!(rustix::process::getuid().is_root(), "network namespaces need root");
         assert!((1..=200).contains(&n));
         let mut holder = Command::new("unshare")

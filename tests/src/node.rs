@@ -156,7 +156,7 @@ impl Node {
         self.process.as_ref().unwrap().id()
     }
 
-    /// Returns the value of this name in `/proc/PID/status`, in MiB.
+    /// Returns the memory field `name`, such as `VmRSS`, from the node's `/proc/PID/status`, in MiB.
     pub fn memory(&self, name: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the node runs");
         let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).expect(name);

@@ -250,7 +250,7 @@ impl Origin {
         self.0.connections_max.store(max, Ordering::SeqCst);
     }
 
-    /// Returns the number of connections that were over the limit.
+    /// Returns the number of connections that got 503 because they exceeded the connection limit.
     pub fn refused(&self) -> usize {
         self.0.refused.load(Ordering::SeqCst)
     }

@@ -72,7 +72,7 @@ async fn put_object(store: &Store, number: u64) {
     partial.publish().unwrap();
 }
 
-/// Returns the plan for a package, with headers like those of a real mirror.
+/// Returns the `ObjectPlan` for storing package `number`, with response headers like those of a real mirror.
 pub(super) fn object_plan(number: u64) -> ObjectPlan {
     let url = Url::parse(&url(number)).unwrap();
     let mut headers = HeaderMap::new();

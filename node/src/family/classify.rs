@@ -17,7 +17,7 @@ pub(super) type PathMatch = Option<(Class, Option<Digest>)>;
 
 /// A file used to install an operating system, such as a kernel, a disk image or part of a netboot tree.
 pub(super) struct Installer {
-    /// The name of the checksum file that covers this file, and how many directory levels higher it is.
+    /// The name of the checksum file that covers this file, and how many directory levels above this file it is.
     pub(super) list: Option<(&'static str, usize)>,
 }
 
@@ -44,8 +44,8 @@ pub struct Classification {
     pub family: Option<Family>,
     /// The expected digest, if the URL contains one.
     pub digest: Option<Digest>,
-    /// Whether the file is used to install an operating system. Its name does not identify its content, and firmware
-    /// and boot loaders request it without reading any metadata first.
+    /// Whether the file is used to install an operating system. The name of such a file does not identify its content,
+    /// and firmware and boot loaders request the file without reading any metadata first.
     pub is_installer: bool,
 }
 
@@ -176,8 +176,8 @@ fn classify_installer_file(place: &UrlPath<'_>) -> Option<(Option<Family>, Insta
     if place.parameters().next().is_some() || place.name.is_empty() || images::is_checksum_file(place) {
         return None;
     }
-    // Try the families in reverse, so that RPM comes last. Its pattern, `boot/x86_64` anywhere in the path, also
-    // matches other families' trees.
+    // Try the families in reverse, so that RPM comes last. RPM's pattern, `boot/x86_64` anywhere in the path, also
+    // matches the installation trees of other families.
     let of_family = Family::ALL
         .iter()
         .rev()

@@ -14,7 +14,7 @@ const SHORT_DIGEST_LEN: usize = 12;
 /// Returns a short description of the content at `url`. For most content, this is the decoded file name.
 pub fn display_name(url: &str) -> String {
     if let Some(request) = DigestRequest::from_cache_url(url) {
-        // Redaction takes a commit hash for a secret, so leave out its placeholder as well.
+        // Redaction mistakes a commit hash for a secret and replaces it with `***`. Leave that placeholder out.
         return request.label().replace("/***", "");
     }
     let (authority, path) = split_url(url);

@@ -23,7 +23,7 @@ pub struct Listing {
     /// Maps each data type in `repomd.xml` to its path. Types stay the same between versions while file names change.
     /// Empty for `Release`, whose file names are stable.
     pub parts: BTreeMap<String, String>,
-    /// Maps a package index's digests in other algorithms to its digest in [`Self::files`].
+    /// Maps each digest of a package index in another algorithm to the digest that [`Self::files`] has for that index.
     pub same: BTreeMap<Digest, Digest>,
     /// Whether files can also be downloaded by digest (`Acquire-By-Hash`).
     pub by_hash: bool,
@@ -51,7 +51,7 @@ impl Listing {
         }
     }
 
-    /// Adds a file. `is_list` marks it as a package index.
+    /// Adds a file to the listing. `is_list` marks the file as a package index.
     ///
     /// # Errors
     /// Fails if the listing already has `FILES_MAX` files.

@@ -70,7 +70,8 @@ macro_rules! families {
 }
 
 families! {
-    /// Anything that clients request by digest. It comes first, because the rest of such a path can look like anything.
+    /// Anything that clients request by digest. This family is tried first, because the rest of such a path can look
+    /// like a path of any other family.
     ByDigest => by_digest::ByDigest,
     /// Fedora, RHEL, SUSE and derivatives.
     Rpm => rpm::Rpm,
@@ -145,11 +146,12 @@ pub struct ClientTool {
     pub name: &'static str,
     /// The display name, including the distributions that use this package manager.
     pub title: &'static str,
-    /// Prefixes of its `User-Agent` header.
+    /// Prefixes of the package manager's `User-Agent` header.
     pub agents: &'static [&'static str],
-    /// Whether it closes the connection unless the response has `Connection: keep-alive`, even with HTTP/1.1.
+    /// Whether the package manager closes the connection unless the response has `Connection: keep-alive`, even with
+    /// HTTP/1.1.
     pub needs_keep_alive: bool,
-    /// Whether it tries its next server after an error. If not, the node has to redirect it.
+    /// Whether the package manager tries its next server after an error. If not, the node has to redirect it upstream.
     pub falls_back: bool,
     /// The lines for manual configuration, with `{node}` as the placeholder for the node's `HOST:PORT`.
     pub manual_setup: &'static str,
@@ -193,7 +195,8 @@ pub trait MetadataFormat: Debug + Sync {
     /// Returns where the signature of the top-level metadata file `top_level` is.
     fn signature_location(&self, top_level: &str) -> SignatureLocation;
 
-    /// For an optional file, returns the name of the top-level metadata that clients can use without it.
+    /// If `name` is an optional file such as `InRelease`, returns the name of the top-level metadata that clients use
+    /// when that file is missing.
     fn fallback_top_level(&self, name: &str) -> Option<&'static str>;
 
     /// Parses a decompressed package index and calls `each` for every package. Missing details of one package do not

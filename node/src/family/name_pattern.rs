@@ -66,7 +66,7 @@ impl NamePattern {
             || self.is_name_of_redacted(&url)
     }
 
-    /// Rules out most URLs without allocating.
+    /// Returns whether `url` contains the pattern's keyword. This rules out most URLs without allocating.
     fn has_keyword(&self, url: &str) -> bool {
         let keyword = self.keyword.as_bytes();
         let Some(first) = keyword.first() else { return true };
@@ -84,8 +84,9 @@ impl NamePattern {
         [file, package_name_from_path(&path), project_name(url)].iter().flatten().any(|name| fold(name) == self.folded)
     }
 
-    /// Compares the pattern as `[REGISTRY/][NAMESPACE/]NAME[:TAG][@DIGEST]`. A tag rules out only the manifests of other
-    /// tags, because most clients resolve tags at the registry and request only digests from a node.
+    /// Returns whether the pattern, read as `[REGISTRY/][NAMESPACE/]NAME[:TAG][@DIGEST]`, refers to `image`. A tag
+    /// rules out only the manifests of other tags, because most clients resolve tags at the registry and request only
+    /// digests from a node.
     fn is_reference_to(&self, registry: &str, image: &RegistryPath<'_>) -> bool {
         let reference = self.text.split('@').next().unwrap_or_default();
         let (name, tag) = match reference.rsplit_once(':') {
@@ -102,7 +103,8 @@ impl NamePattern {
             && tag.is_none_or(|tag| !is_tag || image.reference.eq_ignore_ascii_case(tag))
     }
 
-    /// A pattern with `*` must cover all of `text`, as in a shell. Any other pattern can occur anywhere in it.
+    /// Returns whether the pattern matches `text`. A pattern with `*` must cover all of `text`, as in a shell. Any
+    /// other pattern can occur anywhere in `text`.
     fn is_found_in(&self, text: &str) -> bool {
         let text = fold(text);
         let Some((first, rest)) = self.folded.split_once('*') else { return text.contains(&self.folded) };

@@ -92,7 +92,7 @@ pub(super) mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(4000))]
         #[test]
-        fn every_order_is_total(a in any_version(), b in any_version(), c in any_version()) {
+        fn version_order_of_every_family_is_total(a in any_version(), b in any_version(), c in any_version()) {
             for metadata in Family::ALL.iter().filter_map(|family| family.metadata()) {
                 let order = |a: &str, b: &str| metadata.compare_versions(a, b);
                 prop_assert_eq!(order(&a, &a), Ordering::Equal);

@@ -25,14 +25,14 @@ const PAGE_MAX: usize = 1024 * 1024;
 
 impl Prefetcher {
     /// Returns whether packages should be prefetched from configured repositories before any client uses them.
-    pub(super) fn wants_configured(&self) -> bool {
+    pub(super) fn should_prefetch_configured_repositories(&self) -> bool {
         !self.0.config.prepopulate.is_empty() && self.0.fetcher.services().options.repos.names().next().is_some()
     }
 
-    /// Loads the metadata of each configured repository. If clients already use some of its metadata, discovery is
-    /// skipped for it.
+    /// Loads the metadata of each configured repository. The standard locations are probed only for a repository whose
+    /// top-level metadata no client has requested recently.
     pub(super) async fn load_configured(&self) {
-        if !self.wants_configured() {
+        if !self.should_prefetch_configured_repositories() {
             return;
         }
         let fetcher = &self.0.fetcher;
@@ -63,7 +63,7 @@ impl Prefetcher {
         let mut is_repository = false;
         for family in families() {
             for row in family.usual_top_level_paths() {
-                is_repository |= self.has_any(name, family, row).await;
+                is_repository |= self.load_first_existing_top_level(name, family, row).await;
             }
         }
         for tree in [".treeinfo", "treeinfo"] {
@@ -73,13 +73,13 @@ impl Prefetcher {
         }
         for family in families().filter(|_| !is_repository) {
             for row in family.usual_layouts() {
-                self.has_any(name, family, row).await;
+                self.load_first_existing_top_level(name, family, row).await;
             }
         }
     }
 
-    /// Loads the first top-level metadata file in `row` that exists, and returns whether there was one.
-    async fn has_any(&self, name: &str, family: &dyn MetadataFormat, row: &[&str]) -> bool {
+    /// Loads the first of the top-level metadata paths in `row` that exists. Returns whether any of them exists.
+    async fn load_first_existing_top_level(&self, name: &str, family: &dyn MetadataFormat, row: &[&str]) -> bool {
         for place in row {
             let place = place.replace("ARCH", family.arch_name(ARCH));
             let paths = match place.split_once('*') {

@@ -112,7 +112,8 @@ impl ImportHandle {
 /// The URLs and checksums that a local file might match. Repositories can have different files with the same name.
 type ImportTargets = Vec<(Url, ExpectedChecksum)>;
 
-/// Caches a file under the first URL whose digest it matches. Returns `false` if it was already cached.
+/// Caches a local file under the first URL in `targets` whose checksum the file matches. Returns `false` if the file
+/// was already cached.
 async fn import_file(fetcher: &Fetcher, candidate: &ImportCandidate, targets: &ImportTargets) -> Result<bool, String> {
     let mut refusal = "no repository in use lists this file with this size".to_owned();
     for (url, checksum) in targets.iter().filter(|(_, checksum)| checksum.size == Some(candidate.size)) {

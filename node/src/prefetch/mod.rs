@@ -3,9 +3,9 @@
 //!
 //! The plan is based on the metadata that clients have requested through this node. Downloads work like client
 //! requests: other nodes are tried first, each file crosses the uplink once, and its digest is verified. Each node
-//! makes its own plan. If several nodes plan the same file, its coordinator downloads it, and the others take over if
-//! that does not happen in time. A zone behind a thin link leaves the downloads to its parent zone, and takes over only
-//! while the link is idle.
+//! makes its own plan. If several nodes plan the same file, its coordinator downloads it, and the other nodes do so
+//! only if the coordinator is late. A zone with a slow link leaves the downloads to its parent zone, and downloads a
+//! late file itself only while that link is idle.
 
 mod configured;
 mod import;
@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// metadata.
 const PLANNING_DELAY: Duration = Duration::from_millis(500);
 
-/// How long the site reuses upstream's response about metadata before the prefetcher revalidates it.
+/// How long the prefetcher relies on any node's last revalidation of metadata before it revalidates that metadata.
 const SITE_FRESHNESS: Duration = Duration::from_secs(600);
 
 /// The maximum size of a prefetch plan, as a percentage of the cache size.
@@ -92,7 +92,7 @@ enum Activity {
     Fetching,
     /// Waiting for the prefetch window to open.
     Waiting,
-    /// Waiting for other traffic to leave the link to the parent zone.
+    /// Waiting until the link to the parent zone is free of other traffic.
     Yielding,
 }
 
@@ -124,13 +124,14 @@ impl Prefetcher {
         let mut changes = self.0.fetcher.services().options.generations.subscribe_to_changes();
         let stagger = u64::from_le_bytes(entropy::random_bytes()[..8].try_into().unwrap_or_default());
         // Check metadata at startup, to finish what a previous run left undone and to prepare for the first client.
-        let mut looks = self.wants_configured();
+        let mut looks = self.should_prefetch_configured_repositories();
         loop {
             let is_called = std::mem::take(&mut self.lock_state().is_triggered);
             if is_called || self.0.config.enabled {
                 self.run_round(looks || is_called, is_called).await;
             }
-            // A round may have been requested during the last one, whose wait for the window consumed the notification.
+            // A manual round may have been requested while the previous round was waiting for the prefetch window. That
+            // wait consumes the notification, so check the flag.
             if self.lock_state().is_triggered {
                 continue;
             }
@@ -152,7 +153,7 @@ impl Prefetcher {
     pub fn trigger(&self) -> u64 {
         let mut state = self.lock_state();
         state.is_triggered = true;
-        // This also releases a round that is waiting for the prefetch window.
+        // Setting `is_urgent` also wakes a round that is waiting for the prefetch window.
         state.is_urgent = true;
         self.0.call.notify_one();
         state.rounds + 1 + u64::from(state.activity != Activity::Idle)
@@ -261,7 +262,7 @@ impl Prefetcher {
         loop {
             let mut changes = self.0.fetcher.services().options.generations.subscribe_to_changes();
             self.update_plan().await;
-            // Keep checking the window while downloading, so that downloads pause when it closes.
+            // Keep checking the prefetch window while downloading, so that downloads pause when the window closes.
             let closes = async {
                 loop {
                     self.wait_for_window().await;
@@ -270,7 +271,8 @@ impl Prefetcher {
             };
             tokio::select! {
                 () = self.fetch_planned_files(is_urgent) => break,
-                // New metadata requires a new plan. The current download continues, and the new plan joins it.
+                // New metadata requires a new plan. The current download continues, and the new plan reuses that
+                // download.
                 Ok(()) = changes.changed() => tokio::time::sleep(PLANNING_DELAY).await,
                 () = closes => {}
             }
@@ -375,8 +377,8 @@ impl Prefetcher {
         self.0.site.is_alone() || self.0.site.should_prefetch(&classified.key(&key))
     }
 
-    /// Waits until `GRACE_PERIOD` after `since` for another node to download the file. Returns whether the site now has
-    /// it.
+    /// Waits until `GRACE_PERIOD` after `since` for another node to download the file. Returns whether any node has now
+    /// cached the file.
     async fn wait_for_peer_download(&self, wanted: &PlannedFile, since: Timestamp) -> bool {
         loop {
             if self.0.fetcher.is_cached_in_site(&wanted.url, wanted.checksum.as_ref()).await {

@@ -96,8 +96,8 @@ pub(super) fn plan_prefetch(views: &[RepositoryView], options: PlanOptions<'_>, 
     plan
 }
 
-/// Selects the newest version of each popular package if it is new since the earlier generation. The result is sorted
-/// by demand.
+/// Selects the newest version of each popular package, if the repository's earlier metadata did not list that version
+/// yet. The result is sorted by demand.
 fn plan_popular(views: &[&RepositoryView], popular: &[(String, f64)]) -> Vec<PlannedFile> {
     let demands: HashMap<&str, f64> = popular.iter().map(|(name, demand)| (name.as_str(), *demand)).collect();
     let mut wanted = Vec::new();
@@ -140,7 +140,8 @@ struct IndexGroup<'o> {
     catalogues: Vec<(&'o RepositoryView, &'o Catalogue)>,
 }
 
-/// Resolves `names` and their dependencies for each kind of machine. Returns the files and the missing packages.
+/// Resolves `names` and their dependencies for each combination of family, release and architecture. Returns the files
+/// to download and the missing packages.
 fn plan_listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>, Vec<String>) {
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let (mut wanted, mut unmet) = (Vec::new(), BTreeSet::new());
@@ -181,7 +182,7 @@ fn plan_listed(views: &[&RepositoryView], names: &[String]) -> (Vec<PlannedFile>
     }
     let images = plan_images(views, &names);
     let is_image = |name: &str| images.iter().any(|image| resolve::matches_pattern(name, &image.name));
-    // Report a name as missing only if it was not found for any kind of machine.
+    // Report a package name as missing only if no combination of family, release and architecture has the package.
     let is_unknown = |name: &str| groups.is_empty() || unknown.get(name) == Some(&groups.len());
     let nowhere = names.iter().filter(|name| is_unknown(name) && !is_image(name));
     let missing = nowhere.map(|name| (*name).to_owned()).chain(unmet);
@@ -319,7 +320,7 @@ mod tests {
         }
     }
 
-    fn plan_at(views: &[RepositoryView], popular: &[(&str, f64)], listed: &[&str], day: u64) -> PrefetchPlan {
+    fn plan_on_day(views: &[RepositoryView], popular: &[(&str, f64)], listed: &[&str], day: u64) -> PrefetchPlan {
         let popular: Vec<_> = popular.iter().map(|(name, demand)| ((*name).to_owned(), *demand)).collect();
         let listed: Vec<_> = listed.iter().map(|name| (*name).to_owned()).collect();
         let options = PlanOptions { popular: &popular, listed: &listed, bytes_max: 1000 };
@@ -339,15 +340,15 @@ mod tests {
         let top_level = "http://a.example.org/d/dists/s/InRelease";
         let demand = [("vlc:amd64", 2.0), ("mc:amd64", 3.0), ("vlc:arm64", 9.0), ("new:amd64", 1.0)];
         let views = [repository_view(top_level, &[&new], &[&old])];
-        let planned = plan_at(&views, &demand, &[], 100);
+        let planned = plan_on_day(&views, &demand, &[], 100);
         assert_eq!(files(&planned), ["mc_2_amd64.deb", "vlc_10_amd64.deb", "new_1_amd64.deb"]);
         let vlc = &planned.files[1];
         assert_eq!(vlc.url.as_str(), "http://a.example.org/d/pool/vlc_10_amd64.deb");
         assert_eq!((vlc.size, vlc.checksum.as_ref().and_then(|checksum| checksum.size)), (12, Some(12)));
         assert_eq!((vlc.reason, &*vlc.name, &*vlc.version), (PlanReason::Popular(2.0), "vlc:amd64", "10"));
-        assert_eq!(files(&plan_at(&views, &demand, &[], 131)), [""; 0], "the repository is no longer in use");
+        assert_eq!(files(&plan_on_day(&views, &demand, &[], 131)), [""; 0], "the repository is no longer in use");
         assert_eq!(
-            files(&plan_at(&[repository_view(top_level, &[&new], &[])], &demand, &[], 100)),
+            files(&plan_on_day(&[repository_view(top_level, &[&new], &[])], &demand, &[], 100)),
             [""; 0],
             "no package has a new version"
         );
@@ -366,7 +367,7 @@ mod tests {
             repository_view("http://a.example.org/dists/t/InRelease", &[&next], &[]),
             repository_view("http://b.example.org/InRelease", &[&extra], &[]),
         ];
-        let planned = plan_at(&views, &[], &["vlc", "gstreamer*", "codecs", "nothing"], 100);
+        let planned = plan_on_day(&views, &[], &["vlc", "gstreamer*", "codecs", "nothing"], 100);
         let expected = [
             "vlc_1_amd64.deb",
             "codecs_1_amd64.deb",
@@ -381,7 +382,7 @@ mod tests {
         let why: Vec<PlanReason> = planned.files.iter().take(3).map(|wanted| wanted.reason).collect();
         assert_eq!(why, [PlanReason::Listed, PlanReason::Listed, PlanReason::Dependency]);
         assert_eq!(planned.missing, ["nothing", "gone (needed by vlc, s amd64)"]);
-        assert_eq!(plan_at(&[], &[], &["vlc"], 100).missing, ["vlc"]);
+        assert_eq!(plan_on_day(&[], &[], &["vlc"], 100).missing, ["vlc"]);
     }
 
     #[test]
@@ -415,7 +416,7 @@ mod tests {
     fn files_beyond_the_size_limit_are_left_out() {
         let main = deb_catalogue("a 1 amd64 600\nb 1 amd64 500\nc 1 amd64 300\nd+e~f:g#h 1 amd64 1");
         let views = [repository_view("http://a.example.org/dists/s/InRelease", &[&main], &[])];
-        let planned = plan_at(&views, &[], &["a", "b", "c", "a", "d*"], 100);
+        let planned = plan_on_day(&views, &[], &["a", "b", "c", "a", "d*"], 100);
         assert_eq!(files(&planned), ["a_1_amd64.deb", "c_1_amd64.deb", "d+e~f:g%23h_1_amd64.deb"]);
         assert!(planned.is_truncated);
     }

@@ -68,7 +68,8 @@ pub struct Catalogue {
     count: usize,
     arches: BTreeMap<String, u32>,
     parent_dirs: BTreeSet<String>,
-    /// A short checksum of each block, taken on opening. It detects damage that occurs while the file is in use.
+    /// A short checksum of each block, computed when the file is opened. These checksums detect damage that occurs
+    /// while the file is in use.
     blocks: Vec<BlockChecksum>,
     is_damaged: AtomicBool,
 }
@@ -223,7 +224,7 @@ impl Catalogue {
         None
     }
 
-    /// Returns the package at `index`. The index is only valid for this catalogue.
+    /// Returns the package at position `index`. A position is only valid for this catalogue.
     pub fn package(&self, index: usize) -> Option<Package> {
         self.package_at(self.offset(index)?)
     }

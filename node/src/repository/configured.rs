@@ -32,7 +32,7 @@ pub struct KnownRepositories {
 /// A repository with its mirrors.
 #[derive(Debug)]
 pub struct Repository {
-    /// The URL prefix of all cache keys of this repository. It stays the same when the mirror list changes.
+    /// The URL prefix of all cache keys of this repository. The prefix stays the same when the mirror list changes.
     base_url: Url,
     /// The name of the repository in the configuration.
     name: Option<String>,
@@ -224,7 +224,7 @@ impl KnownRepositories {
     }
 
     /// Returns the repository whose metalink determines the valid versions of the `repomd.xml` at `url`.
-    pub fn for_base_url(&self, url: &Url) -> Option<Arc<Repository>> {
+    pub fn for_repomd_url(&self, url: &Url) -> Option<Arc<Repository>> {
         let base = url.as_str().strip_suffix(metalink::REPOMD_PATH)?;
         let is_it = |repo: &&Arc<Repository>| {
             repo.mirror_list_url.is_some() && repo.base_url.as_str().trim_end_matches('/') == base
@@ -257,8 +257,8 @@ impl KnownRepositories {
 
     /// Returns the cache key and the sources for any URL. All mirrors of a configured repository share the same keys.
     ///
-    /// Mirrors from a list supplied by a client are not matched here. Anyone can write such a list, and could otherwise
-    /// control what other clients receive when they request a URL on one of those mirrors.
+    /// The mirrors in a mirror list that a client supplied are not matched here. Anyone can write such a list, and
+    /// could otherwise control what other clients receive when they request a URL on one of those mirrors.
     pub fn resolve(&self, url: &Url) -> ResolvedUrl {
         if let Some(request) = DigestRequest::from_cache_url(url.as_str()) {
             return ResolvedUrl { key: url.clone(), sources: vec![request.url] };
@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mirrors_of_one_repository_share_their_keys() {
+    fn mirrors_of_one_repository_share_their_cache_keys() {
         let repo = Repo {
             upstreams: vec![
                 "https://mirror1.example.org/pub/fedora/".into(),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_stay_when_the_mirrors_of_a_metalink_change() {
+    fn cache_keys_stay_the_same_when_the_mirrors_of_a_metalink_change() {
         let metalink = "https://lists.example.org/metalink?repo=fedora-41&arch=x86_64".to_owned();
         let repo = Repo { upstreams: vec![], metalink: Some(metalink.clone()), keyring: None };
         let repos = KnownRepositories::new(&BTreeMap::from([("fedora".to_owned(), repo)])).unwrap();
@@ -362,8 +362,8 @@ mod tests {
         let named = repo.resolve_path("/repodata/repomd.xml").unwrap();
         assert_eq!(named.sources, [url("http://one.example.org/lab/repodata/repomd.xml")]);
         assert_eq!(repos.resolve(&named.key), named, "a cache key resolves to the same repository");
-        assert!(Arc::ptr_eq(&repos.for_base_url(&named.key).unwrap(), &repo));
-        assert!(repos.for_base_url(&named.sources[0]).is_none());
+        assert!(Arc::ptr_eq(&repos.for_repomd_url(&named.key).unwrap(), &repo));
+        assert!(repos.for_repomd_url(&named.sources[0]).is_none());
         let asked = url("http://one.example.org/lab/a");
         assert_eq!(repos.resolve(&asked), ResolvedUrl { key: asked.clone(), sources: vec![asked] });
         assert!(repos.follow_mirror_list(&url("https://lists.example.org/metalink/repo=lab"), Timestamp(2)).is_err());

@@ -52,7 +52,7 @@ pub type ContentId = [u8; 32];
 /// The known generations of all repositories. The module documentation explains the terms.
 #[derive(Debug, Default)]
 pub struct Generations {
-    /// The directory that persists this state. `None` in tests of other modules.
+    /// The directory in which the generations are saved. `None` in tests of other modules.
     dir: Option<MetadataDir>,
     state: RwLock<GenerationsState>,
     /// Counts the metadata files that are currently being parsed.
@@ -169,9 +169,10 @@ impl Generations {
         self.read_state().top_level(top_level).is_some()
     }
 
-    /// Pairs each file listed by the known generations of `url` with its replacement in `next`, if the replacement
-    /// differs from the current generation. For files other than package indexes, only the current generation is
-    /// considered, so that a file that one client requested once is not prefetched for long.
+    /// Returns the files that change with `next`, a new version of the top-level metadata at `url`. Each pair has a
+    /// file of a known generation and its replacement, which differs from the current generation's file. For files
+    /// other than package indexes, only the current generation is considered, so that a file that one client requested
+    /// once is not prefetched for long.
     pub fn files_of_next_generation(&self, url: &Url, next: &Listing) -> Vec<(ListedFile, ListedFile)> {
         let state = self.read_state();
         let Some((top_level, current)) =

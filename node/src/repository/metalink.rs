@@ -24,7 +24,7 @@ const HASHES_MAX: usize = 8;
 pub struct MirrorList {
     /// The base URLs of the mirrors, in order of preference.
     pub mirrors: Vec<Url>,
-    /// The permitted versions of `repomd.xml`, if the list has them.
+    /// The permitted versions of `repomd.xml`, if the document is a metalink that states them.
     pub repomd: Option<RepomdVersions>,
 }
 

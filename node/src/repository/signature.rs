@@ -42,7 +42,7 @@ pub enum Signature {
 
 impl Signature {
     /// Returns where the signature for the top-level metadata at `top_level` is, or `None` if the node cannot verify
-    /// it.
+    /// signatures of this kind of metadata.
     pub fn for_top_level(top_level: &Url) -> Option<Self> {
         let name = top_level.as_str().rsplit('/').next()?;
         match locate_top_level(top_level)?.kind.metadata()?.signature_location(name) {

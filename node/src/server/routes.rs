@@ -211,7 +211,7 @@ impl ClientService {
         named: ResolvedUrl,
         meter: &mut ResponseMeter,
     ) -> ProxyResponse {
-        if let Some(repo) = self.repos.for_base_url(&named.key) {
+        if let Some(repo) = self.repos.for_repomd_url(&named.key) {
             self.operations.refresh_mirror_list(&repo).await;
         }
         let (asked, body) = client_request(request, url, named, meter);

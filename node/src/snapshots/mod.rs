@@ -98,7 +98,7 @@ impl Snapshots {
 
     /// Fetches a file without joining a concurrent fetch of the same key.
     async fn fetch_now(&self, fetch: FetchRequest) -> FetchOutcome {
-        let repo = self.services().options.repos.for_base_url(&fetch.url);
+        let repo = self.services().options.repos.for_repomd_url(&fetch.url);
         match repo.and_then(|repo| repo.permitted_versions()) {
             Some(permitted) => self.fetch_permitted(fetch, &permitted).await,
             None => self.fetch_whole(fetch).await,

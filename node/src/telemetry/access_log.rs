@@ -78,7 +78,7 @@ impl AccessLog {
         Ok(Some(Self { form, path: path.to_owned(), shared, writer: Some(writer) }))
     }
 
-    /// Formats a record and queues the line for writing. Never blocks on the disk.
+    /// Formats a finished request as a log line and queues the line for writing. Never blocks on the disk.
     pub fn write(&self, record: &AccessRecord<'_>) {
         thread_local! {
             static LINE_BUFFER: RefCell<String> = const { RefCell::new(String::new()) };

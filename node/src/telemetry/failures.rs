@@ -20,8 +20,8 @@ const TEXT_MAX: usize = 300;
 pub(super) struct RecentFailures(Mutex<VecDeque<Failure>>);
 
 impl RecentFailures {
-    /// Records a fault. Malformed requests are ignored, because they are the client's problem. The query string is
-    /// removed from the URL, because it may contain a secret.
+    /// Adds a fault to the list of recent failures. Malformed requests are ignored, because they are the client's
+    /// problem. The URL's query string is removed, because it may contain a secret.
     pub(super) fn record(&self, at: Timestamp, subject: &str, fault: &Fault) {
         if matches!(fault.cause, Cause::BadRequest { .. } | Cause::LongUrl { .. }) {
             return;

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_and_forgeries_stay_out() {
+    fn passwords_are_removed_and_control_characters_are_escaped() {
         let mut r = record();
         r.url = "http://user:secret@example.org/a b\n\"x\u{e9}";
         r.user_agent = Some("a\"b\\c\r\nGET");
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_are_cut() {
+    fn long_log_fields_are_truncated() {
         let url = format!("http://example.org/{}", "\u{e9}".repeat(9000));
         let mut r = record();
         r.url = &url;

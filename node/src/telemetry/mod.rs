@@ -248,7 +248,7 @@ impl Telemetry {
         self.savings.add(now, client, server, bytes, saved);
     }
 
-    /// Records how a client chooses its node.
+    /// Records whether a client requests the signed node list or has a fixed list of nodes.
     pub fn record_client_setup(&self, now: Timestamp, client: IpAddr, setup: ClientSetup) {
         self.savings.record_setup(now, client, setup);
     }
@@ -278,7 +278,7 @@ impl Telemetry {
         self.savings.servers()
     }
 
-    /// Like [`Self::servers`], but the list is longer and includes earlier runs.
+    /// Like [`Self::servers`], but returns more servers and includes the traffic from before the last restart.
     pub fn servers_of_all_runs(&self) -> Vec<ServerSavings> {
         self.savings.servers_of_all_runs()
     }
@@ -288,7 +288,7 @@ impl Telemetry {
         self.savings.restore_servers(servers);
     }
 
-    /// Adds a successful request to the live view, unless it is private.
+    /// Adds a successful request to the web UI's list of recent requests, unless the request is private.
     pub fn record_recent_request(&self, now: Timestamp, url: &str, subject: Subject, outcome: Outcome, bytes: u64) {
         self.recent_requests.record(now, url, subject, outcome, bytes);
     }
@@ -451,7 +451,7 @@ mod tests {
     /// Compares `CAUSES` with the labels in the source of `Fault::label`. A label that is missing from `CAUSES` would
     /// not be exported until its first occurrence.
     #[test]
-    fn every_cause_is_exported_from_the_start() {
+    fn every_fault_label_is_exported_from_startup() {
         let source = include_str!("../fault.rs");
         let (_, labels) = source.split_once("fn label(").unwrap();
         let (labels, _) = labels.split_once("\n    }\n").unwrap();

@@ -23,8 +23,8 @@ const REASONS_MAX: usize = 1000;
 /// The maximum length of a remembered message, in characters.
 const TEXT_MAX: usize = 300;
 
-/// The target of the events that tell why a source was chosen. Every download has one, so they are kept in a list of
-/// their own, where they cannot displace the rarer events.
+/// The `tracing` target of the log events that explain why a download came from a particular peer or server. Every
+/// download logs such an event, so these events are kept in a separate queue, where they cannot displace rarer events.
 pub const SOURCE_TARGET: &str = "imirror::fetch::source";
 
 static RECENT_REASONS: Mutex<VecDeque<Reason>> = Mutex::new(VecDeque::new());

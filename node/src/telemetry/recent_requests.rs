@@ -12,7 +12,7 @@ use crate::os::clock::Timestamp;
 /// The number of requests that each node remembers.
 const REQUESTS_MAX: usize = 30;
 
-/// Requests with a longer URL are left out, in bytes. Real repositories stay far below this length.
+/// The maximum length of a listed request's URL, in bytes. The URLs of real repositories are far shorter.
 const URL_LEN_MAX: usize = 1024;
 
 /// The latest requests, newest first.
@@ -26,13 +26,15 @@ impl RecentRequests {
         if !is_cached || matches!(subject, Subject::Other | Subject::Own) || url.len() > URL_LEN_MAX {
             return;
         }
-        // If another thread has the lock, requests arrive far faster than anybody could read them.
+        // Skip this request if another thread has the lock. In that case, requests arrive far faster than anybody could
+        // read them.
         let Some(mut requests) = self.0.try_lock() else { return };
         let oldest = if requests.len() == REQUESTS_MAX { requests.pop_back() } else { None };
         let mut buffer = oldest.map(|request| request.url).unwrap_or_default();
         buffer.clear();
         buffer.push_str(url.split_once('?').map_or(url, |(url, _)| url));
-        // Milliseconds would tie the request to the client that was last seen at the same moment.
+        // Round down to seconds. Milliseconds would link the request to the client that was last seen at the same
+        // moment.
         let at = Timestamp(now.unix_seconds() * 1000);
         requests.push_front(RecentRequest { at, url: buffer, outcome, bytes });
     }
@@ -47,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn list_is_bounded_and_has_only_cached_repository_content() {
+    fn recent_requests_are_bounded_and_have_only_cached_repository_content() {
         let requests = RecentRequests::default();
         for i in 0..100 {
             requests.record(

@@ -19,14 +19,14 @@ const SERVERS_SHOWN: usize = 20;
 /// The maximum number of clients in a report. The same limit applies separately to refused clients.
 const CLIENTS_SHOWN: usize = 1000;
 
-/// A client that follows the site also sends the probe of a fixed list in some situations. Such a probe is ignored for
-/// this long after a request for the signed list.
+/// For this long after a client has requested the signed node list, it is not reclassified as having a fixed node list.
+/// Such a client sometimes also sends the probe request that clients with a fixed list send.
 const PROBE_IGNORED_FOR: Duration = Duration::from_secs(3600);
 
 /// How a client chooses its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientSetup {
-    /// True if the client requests the signed node list, and false if it has a fixed list.
+    /// True if the client requests the signed node list, and false if it has a fixed list of nodes.
     pub follows_site: bool,
     /// The version of the client's binary, if it has one.
     pub version: Option<String>,
@@ -41,7 +41,8 @@ struct SavingsTables {
     servers: HashMap<Box<str>, UsageTotals>,
     servers_of_earlier_runs: Vec<ServerSavings>,
     refused: HashMap<IpAddr, (UsageTotals, Timestamp)>,
-    /// This is separate from `clients`, because a client also probes nodes from which it downloads nothing.
+    /// How each client chooses its node. This table is separate from `clients`, because a client also probes nodes from
+    /// which it downloads nothing.
     setups: HashMap<IpAddr, (ClientSetup, Timestamp)>,
 }
 
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn following_client_is_reported_as_fixed_only_after_it_stops_requesting_the_list() {
+    fn client_is_reported_as_fixed_only_after_it_stops_requesting_the_signed_node_list() {
         let savings = Savings::default();
         let request = |seconds: u64, follows_site: bool| {
             let version = follows_site.then(|| "1.2".to_owned());

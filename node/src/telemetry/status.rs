@@ -184,7 +184,7 @@ pub struct Site {
     /// The traffic of all nodes by upstream server, for the same time as `history.total`, with the most bytes first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<ServerSavings>,
-    /// The last known clients of the nodes for which `nodes` has no report.
+    /// The last known clients of the nodes that have no report in the field `nodes`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub clients_of_absent_nodes: Vec<SiteClient>,
     /// Nodes of other sites on this network.
@@ -229,14 +229,14 @@ pub struct Client {
     pub bytes_saved: u64,
     #[serde(default, with = "rfc3339")]
     pub last_seen: Timestamp,
-    /// True if the client follows the site, and false if it has a fixed list of nodes. `None` if it does neither, for
-    /// example because its proxy was configured manually.
+    /// True if the client requests the site's signed node list, and false if it has a fixed list of nodes. `None` if
+    /// neither applies, for example because the client's proxy was configured manually.
     #[serde(default)]
     pub follows_site: Option<bool>,
     /// The version of the client's `imirror` binary, if it has one.
     #[serde(default)]
     pub client_version: Option<String>,
-    /// The name that reverse DNS gives for the address.
+    /// The name that reverse DNS gives for the client's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
 }
@@ -248,7 +248,7 @@ impl Client {
     }
 }
 
-/// A finished request in the live view. It deliberately does not identify the client.
+/// A finished request in the web UI's list of recent requests. The client is deliberately not identified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecentRequest {
     #[serde(with = "rfc3339")]
@@ -399,8 +399,8 @@ impl Repo {
         made.map(|seconds| Timestamp(seconds.saturating_mul(1000)))
     }
 
-    /// Returns whether the node has parsed any of the repository's package indexes. It may not have, because clients
-    /// that already have an index do not request it.
+    /// Returns whether the node has parsed any of the repository's package indexes. This can be false for a repository
+    /// in use, because clients that already have an index do not request it.
     pub fn is_read(&self) -> bool {
         self.roots.iter().any(|root| root.lists > 0)
     }
@@ -447,7 +447,7 @@ pub struct Prefetcher {
     pub seconds_left: Option<u64>,
     /// Packages that are not in any repository in use, each with the package that requires it.
     pub missing: Vec<String>,
-    /// Whether the selection was truncated because not all packages fit.
+    /// Whether packages were left out of the prefetch plan because of its size or count limit.
     pub is_cut: bool,
     /// The number of rounds completed since the node started. A round checks the metadata and then downloads the
     /// missing packages.

@@ -46,11 +46,11 @@ fn proxy_handles_bad_input_on_plain_paths() {
     });
 }
 
-/// In this mode, the node also caches files that are not packages.
+/// With `other = "rfc9111"`, the node also caches files that are not packages.
 #[test]
 fn shared_cache_handles_bad_input_on_plain_paths() {
     let which = |place| matches!(place, Applicability::Everywhere | Applicability::Forward);
-    in_a_namespace(move || play_at("[freshness]\nother = \"rfc9111\"\n", &[(AccessMode::Forward, "")], &which));
+    in_a_namespace(move || play_configured("[freshness]\nother = \"rfc9111\"\n", &[(AccessMode::Forward, "")], &which));
 }
 
 #[test]
@@ -110,12 +110,12 @@ fn start_origin_and_node(more: &str) -> (Arc<Origin>, Node) {
 }
 
 fn play(ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
-    play_at("", ways, which);
+    play_configured("", ways, which);
 }
 
 /// Runs the cases against a node with the extra configuration `more`. If `more` is not empty, the node is expected to
 /// cache all cacheable responses.
-fn play_at(more: &str, ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
+fn play_configured(more: &str, ways: &[(AccessMode, &str)], which: &dyn Fn(Applicability) -> bool) {
     let (origin, mut node) = start_origin_and_node(more);
     let cases = cases::all_cases();
     let chosen: Vec<_> = cases.iter().filter(|case| which(case.place)).collect();

@@ -192,14 +192,14 @@ fn mutate(sound: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
                 let noise: Vec<_> = (0..random.below(40)).map(|_| random.byte()).collect();
                 drop(bytes.splice(at..at, noise));
             }
-            _ => at_a_line(&mut bytes, random),
+            _ => mutate_one_line(&mut bytes, random),
         }
     }
     bytes
 }
 
 /// Removes a line, duplicates it or changes its line ending.
-fn at_a_line(bytes: &mut Vec<u8>, random: &mut Random) {
+fn mutate_one_line(bytes: &mut Vec<u8>, random: &mut Random) {
     let ends: Vec<_> = (1..bytes.len()).filter(|at| bytes[at - 1..=*at] == *b"\r\n").map(|at| at + 1).collect();
     let Some(which) = (!ends.is_empty()).then(|| random.below(ends.len())) else { return };
     let (start, end) = (if which == 0 { 0 } else { ends[which - 1] }, ends[which]);

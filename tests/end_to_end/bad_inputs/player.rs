@@ -40,7 +40,7 @@ const QUIET_PERIOD: Duration = Duration::from_millis(500);
 const RESPONSE_BYTES_MAX: usize = 30_000_000;
 const PARSE_BYTES_MAX: usize = 8_000_000;
 
-/// The record of one connection.
+/// Everything that the test client observed on one connection.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     /// The target in the request line.

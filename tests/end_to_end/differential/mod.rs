@@ -157,7 +157,7 @@ fn differences(scenario: &Scenario, origin: &QuirkyOrigin, node: &Node) -> Vec<S
         let direct = get(None, ask, host, path).end;
         let (now, known, is_truncated) = origin.contents(&scenario.path);
         let is_right = |ClientResult { end, is_fresh, .. }: &ClientResult| {
-            // A package can be served for its freshness lifetime, but metadata must be current.
+            // A cached package can be served until its freshness lifetime ends, but metadata must be current.
             let is_permitted =
                 *is_fresh && scenario.is_package() && matches!(end, ResponseEnd::File(file) if known.contains(file));
             is_permitted || end.is_as_good_as(&direct, &now, &known, is_truncated)

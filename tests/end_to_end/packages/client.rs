@@ -40,7 +40,7 @@ impl PackageFixture {
     }
 
     /// Installs, upgrades and removes the client package. `tool` is the package manager.
-    fn client_package_life(&self, tool: &str, remove: &str) {
+    fn check_client_package_life_cycle(&self, tool: &str, remove: &str) {
         let machine = &self.machine;
         self.use_origin();
         let before = traces(machine);
@@ -65,7 +65,7 @@ impl PackageFixture {
             status.contains(&format!("Node: {site}\n")) && status.contains(&format!("{family}: cached by")),
             "{status}"
         );
-        // A node's script hands over to the package's.
+        // The setup script that a node serves must defer to the installed package's script.
         machine.shell(&format!(
             "curl -fsS http://{site}/-/setup | sh -s -- --family {family}; test -h /usr/local/lib/imirror/imirror"
         ));
@@ -77,7 +77,7 @@ impl PackageFixture {
 }
 
 #[test]
-fn client_deb_sets_up_a_fresh_system_and_its_removal_undoes_that() {
+fn client_deb_sets_up_a_fresh_system_and_its_removal_reverts_the_setup() {
     let dir = tempfile::tempdir().unwrap();
     run_command(
         Command::new("sh")
@@ -85,15 +85,18 @@ fn client_deb_sets_up_a_fresh_system_and_its_removal_undoes_that() {
             .current_dir(&dir),
     );
     let fixture = PackageFixture::of_system(&dir.path().join("fresh"), debian());
-    fixture.client_package_life("apt-get", "apt-get purge imirror-client");
+    fixture.check_client_package_life_cycle("apt-get", "apt-get purge imirror-client");
 }
 
 #[test]
-fn client_rpm_sets_up_dnf_and_its_removal_undoes_that() {
+fn client_rpm_sets_up_dnf_and_its_removal_reverts_the_setup() {
     let fixture = PackageFixture::new(fedora());
-    // As on Fedora, where the hooks therefore have another first line.
+    // Make `/bin/sh` bash, as it is on Fedora. The hooks then get a different `#!` line.
     fixture.machine.shell("ln -sf bash /bin/sh");
-    fixture.client_package_life("dnf", "dnf remove --noautoremove imirror-client; rm -f /etc/imirror-client.conf*");
+    fixture.check_client_package_life_cycle(
+        "dnf",
+        "dnf remove --noautoremove imirror-client; rm -f /etc/imirror-client.conf*",
+    );
 }
 
 /// Runs the example playbook on the machine itself, and returns whether it has changed anything.

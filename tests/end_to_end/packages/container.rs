@@ -76,7 +76,7 @@ fn base_images() -> [String; 2] {
 }
 
 /// Returns the source files of the binary, according to the compiler's dependency files.
-fn made_of() -> Vec<PathBuf> {
+fn source_files_of_binary() -> Vec<PathBuf> {
     let parts = std::fs::read_dir(program().with_file_name("deps")).expect("the binary was built by cargo");
     let is_of_the_program = |name: &str| ["imirror-", "imirror_"].iter().any(|part| name.starts_with(part));
     let notes = parts.map(|file| file.unwrap().path()).filter(|path| {
@@ -95,7 +95,7 @@ fn made_of() -> Vec<PathBuf> {
 fn prepare(machine: &Machine) {
     let rust = machine.shared().join("rust");
     std::fs::create_dir(&rust).unwrap();
-    let files: String = made_of().iter().map(|file| format!("{}\n", file.display())).collect();
+    let files: String = source_files_of_binary().iter().map(|file| format!("{}\n", file.display())).collect();
     std::fs::write(rust.join("made-of"), files).unwrap();
     std::fs::write(rust.join("cargo"), FAKE_CARGO).unwrap();
     run_command(Command::new("chmod").arg("755").arg(rust.join("cargo")));

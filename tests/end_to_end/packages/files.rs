@@ -41,7 +41,7 @@ fn systemd_units_are_valid() {
 }
 
 #[test]
-fn the_unit_is_hardened() {
+fn systemd_unit_is_hardened() {
     let root = unit_root();
     let output = run_command(
         Command::new("systemd-analyze")

@@ -303,7 +303,7 @@ impl PackageFixture {
     }
 
     /// Asserts that `imirror install` and `imirror uninstall` refuse to change a packaged installation.
-    fn is_for_its_package_manager(&self) {
+    fn assert_install_commands_refuse_a_packaged_node(&self) {
         for line in ["imirror uninstall", "imirror install"] {
             let output = self.machine.command(line).output().unwrap();
             let (message, command) =
@@ -341,7 +341,7 @@ impl PackageFixture {
     }
 
     /// Asserts that clients and the peer get through default-deny firewalls after the documented rules are added.
-    fn passes_firewalls(&self) {
+    fn assert_reachable_through_firewalls(&self) {
         let (machine, node) = (&self.machine, self.node_address().parse().unwrap());
         let [permit, reload, ufw, ports, ufw_ports] = recipe("Firewall");
         let is_open = || self.first_host().connect(node).is_ok();
@@ -385,7 +385,7 @@ impl PackageFixture {
 
     /// Asserts that only correctly signed metadata is served. The external verifier runs in the same sandbox as the
     /// node.
-    fn checks_signatures(&self, key: &Key, stranger: &Key) {
+    fn assert_only_signed_metadata_is_served(&self, key: &Key, stranger: &Key) {
         let get = || {
             let stream = self.machine.host().connect(self.node_address().parse().unwrap()).unwrap();
             request_over(Connection::over(stream), "GET", SIGNED, "kept", &["Cache-Control: max-age=0"]).status
@@ -459,7 +459,7 @@ impl PackageFixture {
         let output = self.install("0.1.0", "");
         assert!(output.contains("imirror site show"), "the next steps are missing: {output}");
         self.assert_installed();
-        self.is_for_its_package_manager();
+        self.assert_install_commands_refuse_a_packaged_node();
         self.assert_requires_root();
         self.fetch();
         self.join();
@@ -481,7 +481,7 @@ impl PackageFixture {
         assert!(warnings.contains("chmod 600") && !warnings.contains("is listening on"), "{warnings}");
         self.is_member();
         self.fetch();
-        self.checks_signatures(&key, &stranger);
+        self.assert_only_signed_metadata_is_served(&key, &stranger);
         self.assert_restart_refuses_no_connection();
 
         machine.shell(&family.remove);
@@ -514,7 +514,7 @@ fn installed_node_is_reachable_through_firewalls() {
     let trial = PackageFixture::new(debian());
     trial.install("0.1.0", "");
     trial.join();
-    trial.passes_firewalls();
+    trial.assert_reachable_through_firewalls();
 }
 
 #[test]

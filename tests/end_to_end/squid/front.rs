@@ -58,7 +58,7 @@ fn squid(node: &Node, port: u16) -> Squid {
     squid
 }
 
-/// Starts Squid and waits for its port for nodes, which opens after its usual port.
+/// Starts Squid and waits until the port to which nodes connect is open. Squid opens that port after its usual port.
 fn start(squid: &mut Squid, central: SocketAddr) {
     squid.run();
     squid.wait_for("the port for nodes", || TcpStream::connect(central).is_ok());
@@ -162,7 +162,7 @@ fn expect(stream: &mut TcpStream, text: &str) {
 }
 
 #[test]
-fn every_byte_arrives_as_it_was_sent() {
+fn relayed_traffic_is_forwarded_byte_for_byte() {
     let (origin, central) = (Origin::start(), Central::new());
     let (_node, listen) = start_front_node(&origin, &central.address(), "");
     for (request, response, more) in [
@@ -409,7 +409,7 @@ fn forwarded_for_mode_lets_no_client_choose_its_address() {
 }
 
 #[test]
-fn verdicts_follow_squids_rules_for_each_server_and_method() {
+fn package_access_follows_squids_rules_for_each_server_and_method() {
     let (origin, blocked, redirected, central) = (Origin::start(), Origin::start(), Origin::start(), free_port());
     let listen = free_port();
     let section =

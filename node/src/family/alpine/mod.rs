@@ -39,7 +39,7 @@ impl FamilyRules for Alpine {
         file.ends_with(".apk").then(|| has_digit(file))
     }
 
-    /// Packages start with the gzip magic number, or with `ADB` in the apk 3 format.
+    /// Returns the magic bytes of Alpine's files: those of gzip, or `ADB` in the apk 3 format.
     fn magic_numbers(&self) -> &'static [MagicNumber] {
         &[(&[".apk"], &[b"\x1f\x8b", b"ADB"]), (&[".adb"], &[b"ADB"])]
     }

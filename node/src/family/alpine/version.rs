@@ -49,7 +49,7 @@ enum Digits<'v> {
 const PRE_RELEASES: [&[u8]; 4] = [b"alpha", b"beta", b"pre", b"rc"];
 const POST_RELEASES: [&[u8]; 5] = [b"cvs", b"svn", b"git", b"hg", b"p"];
 
-/// The kinds of component in the order in which they must appear in a version.
+/// The kinds of version component, in the order in which they must appear in a version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ParseStage {
     Start,

@@ -9,8 +9,8 @@ use super::{Class, Distribution, FamilyRules, MagicNumber, RegistryPath, Resourc
 pub(super) struct Containers;
 
 impl FamilyRules for Containers {
-    /// Manifests requested by tag are not cached by URL, because the `registries` module resolves the tag on each
-    /// request.
+    /// Classifies the registry paths that contain a digest. Manifests requested by tag are not cached by URL, because
+    /// the `registries` module resolves the tag on each request.
     fn classify(&self, place: &UrlPath<'_>) -> PathMatch {
         place.dirs().next().filter(|first| *first == "v2" && place.parameters().next().is_none())?;
         let path = place.path();

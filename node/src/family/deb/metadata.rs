@@ -14,7 +14,8 @@ impl MetadataFormat for Deb {
         b'd'
     }
 
-    /// Package paths are relative to the parent of `dists`, or in a flat repository to the directory of `Release`.
+    /// Returns the repository's directories if `name` is a top-level `Release` or `InRelease`. Package paths are
+    /// relative to the parent of `dists`, or in a flat repository to the directory of `Release`.
     fn dirs_for_top_level<'u>(&self, dir: &'u str, name: &str) -> Option<RepositoryDirs<'u>> {
         let packages = dir.rfind("/dists/").map(|at| &dir[..at]);
         // `dists/SUITE/main/binary-amd64/Release` is not top-level metadata. It only describes the index next to it.
@@ -24,7 +25,8 @@ impl MetadataFormat for Deb {
             .then_some(RepositoryDirs { files: dir, packages: packages.unwrap_or(dir) })
     }
 
-    /// With `deb URL binary/`, a flat repository's index lists the file `a.deb` in its own directory as `binary/a.deb`.
+    /// Returns `true`: for the source `deb URL binary/`, a flat repository's index lists the file `a.deb` in its own
+    /// directory as `binary/a.deb`.
     fn allows_paths_from_parent(&self) -> bool {
         true
     }
@@ -37,7 +39,8 @@ impl MetadataFormat for Deb {
         if top_level == "InRelease" { SignatureLocation::Inline } else { SignatureLocation::Detached(".gpg") }
     }
 
-    /// apt requests `InRelease` first and falls back to `Release`, for which `Release.gpg` may be missing too.
+    /// Returns `Release` for `InRelease` and `Release.gpg`. apt requests `InRelease` first and falls back to `Release`,
+    /// whose signature `Release.gpg` may be missing too.
     fn fallback_top_level(&self, name: &str) -> Option<&'static str> {
         matches!(name, "InRelease" | "Release.gpg").then_some("Release")
     }
@@ -100,8 +103,8 @@ impl MetadataFormat for Deb {
         ]
     }
 
-    /// Ubuntu's release names are in alphabetical order. A suite such as `noble-updates` is part of a release and does
-    /// not count.
+    /// Returns whether `dir` is a release name such as `noble`. Ubuntu assigns these names in alphabetical order. A
+    /// suite such as `noble-updates` is part of a release and does not count.
     fn is_release(&self, dir: &str) -> bool {
         dir.bytes().all(|b| b.is_ascii_lowercase())
             && !matches!(dir, "devel" | "experimental" | "sid" | "testing" | "unstable")

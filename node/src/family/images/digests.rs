@@ -67,7 +67,7 @@ fn add_digest(files: &mut FileDigests, path: &str, digest: Digest) -> io::Result
     let path = checked_path(path)?;
     let named = Url::parse(&format!("http://list.invalid/{path}")).map(|url| classify(&url));
     let is_anothers = named.is_ok_and(|named| named.class.is_repository_content() && !named.is_installer);
-    // A file can be listed with several digests. Keep the first strong one.
+    // A file can be listed with several digests. Keep the first digest that has a strong algorithm.
     let is_known = files.get(&path).is_some_and(|known| known.digest.content_key().is_some());
     if !is_anothers && !is_known {
         files.insert(path, ExpectedChecksum { digest, size: None });

@@ -31,7 +31,7 @@ impl FamilyRules for Ostree {
         true
     }
 
-    /// A delta part is named only by a number, which does not identify its version.
+    /// Returns `Some(false)` for a part of a static delta, whose file name is only a number and contains no version.
     fn has_version(&self, file: &str) -> Option<bool> {
         is_delta_part_number(file).then_some(false)
     }

@@ -52,8 +52,8 @@ impl FamilyRules for Rpm {
         classify_yast_file(place).or_else(|| mirror_list(place))
     }
 
-    /// The checksum at the start of a file name in `repodata` is not always that of the file. `repomd.xml` is
-    /// authoritative.
+    /// Returns `false`, because the checksum at the start of a file name in `repodata` does not always match the file's
+    /// content. `repomd.xml` is authoritative.
     fn has_reliable_digests_in_names(&self) -> bool {
         false
     }
@@ -98,7 +98,8 @@ impl Distribution for Rpm {
         Some(Installer { list: Some((".treeinfo", depth)) })
     }
 
-    /// Once a week, dnf adds `countme=N` to a mirror list request so that the server can count machines.
+    /// Returns `countme` for a mirror list URL. Once a week, dnf adds `countme=N` to a mirror list request so that the
+    /// server can count machines.
     fn ignored_parameter(&self, place: &UrlPath<'_>) -> Option<&'static str> {
         mirror_list(place).map(|_| "countme")
     }

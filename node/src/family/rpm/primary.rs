@@ -42,7 +42,7 @@ enum RelationSection {
     Provides,
     Requires,
     Recommends,
-    /// A list that is ignored, such as conflicts.
+    /// A relationship list that the parser ignores, such as conflicts.
     #[default]
     Other,
 }

@@ -3,8 +3,8 @@
 
 use crate::family::relation::{Comparison, Dependency, Relation};
 
-/// Maximum nesting depth of a rich dependency. `RICH_MAX` limits how many dependencies or alternatives it can expand
-/// to.
+/// Maximum nesting depth of a rich dependency. `RICH_MAX` limits how many dependencies or alternatives one rich
+/// dependency can expand to.
 const RICH_DEPTH_MAX: usize = 8;
 const RICH_MAX: usize = 64;
 

@@ -47,9 +47,9 @@ enum MetadataKind {
 /// The metadata that is being parsed.
 #[derive(Debug, Default)]
 pub(super) struct ActiveParses {
-    /// The numbers of top-level metadata files and package indexes, by the base URL of their repository.
+    /// How many top-level metadata files and package indexes are being parsed, by the base URL of their repository.
     by_base: BTreeMap<String, (usize, usize)>,
-    /// The names of the package indexes. Another mirror's metadata may list the same index.
+    /// The names of the package indexes that are being parsed. Another mirror's metadata may list the same index.
     indexes: Vec<Arc<str>>,
 }
 
@@ -134,8 +134,8 @@ impl Generations {
         Some(())
     }
 
-    /// Checks, when cached top-level metadata is served, whether its parsed state has been lost. If so, returns a job
-    /// that parses it again, as [`Self::on_metadata_cached`] does for a new file.
+    /// Returns a job that parses cached top-level metadata again if its parsed state has been lost, as
+    /// [`Self::on_metadata_cached`] does for a new file. Call this when the cached metadata is served.
     pub fn reparse_if_needed(self: &Arc<Self>, top_level: &Url, object: ContentId) -> Option<ParseJob> {
         let is_lost = {
             let (state, place) = (self.read_state(), root::locate_top_level(top_level)?);
@@ -207,7 +207,7 @@ impl Generations {
             read: BTreeMap::new(),
             has_lost: false,
         };
-        // If other top-level metadata lists the same index, any catalogue for it is already open.
+        // If other top-level metadata lists the same package index, any catalogue for that index is already open.
         let unknown: Vec<Arc<str>> = {
             let state = self.read_state();
             let is_own = |name: &str| own.as_deref() == Some(name) && !state.has_catalogue(name);

@@ -49,11 +49,11 @@ pub(super) struct GenerationsState {
     parent_dirs: BTreeMap<String, BTreeMap<String, String>>,
     /// The total size of the catalogues and saved top-level metadata on disk, in bytes.
     bytes: u64,
-    /// Hashes of top-level metadata that failed to parse, so that it is not retried.
+    /// Hashes of top-level metadata files that failed to parse, so that parsing is not retried.
     unreadable: BTreeSet<ContentId>,
     /// The names of files that the caller should delete.
     pub(super) unneeded: Vec<String>,
-    /// Whether top-level metadata has been removed since all records were last saved.
+    /// Whether top-level metadata has been removed since all generation records were last saved.
     pub(super) has_forgotten: bool,
 }
 
@@ -130,8 +130,7 @@ impl GenerationsState {
         })
     }
 
-    /// Returns the repository's base URL if `locate_top_level` is a known mirror, and otherwise `locate_top_level`
-    /// itself.
+    /// Returns the repository's base URL if `place` is a known mirror of it, and otherwise `place` itself.
     pub(super) fn base_at<'s>(&'s self, place: &'s str) -> &'s str {
         match self.mirrors.get(place) {
             Some(base) if !self.bases.contains_key(place) => base,
@@ -282,8 +281,8 @@ impl GenerationsState {
         true
     }
 
-    /// Records the package directories that the repository at `base` reaches through `../`, as seen from
-    /// `locate_top_level`, which is `base` or one of its mirrors.
+    /// Records the package directories that the repository at `base` reaches through `../`, as seen from `place`, which
+    /// is `base` or one of its mirrors.
     fn record_parent_dirs(&mut self, place: &str, base: &str) {
         let top_levels = self.bases.get(base).into_iter().flat_map(BTreeMap::values);
         let package_indexes =
@@ -340,7 +339,8 @@ impl GenerationsState {
     /// Records `mirror` as a mirror of the repository at `base`.
     pub(super) fn add_mirror(&mut self, mirror: String, base: String) {
         if self.mirrors.len() >= MIRRORS_MAX {
-            // Clearing is safe: each mirror is detected again when the next package index is downloaded from it.
+            // Clearing the table is safe: each mirror is detected again when the next package index is downloaded from
+            // it.
             self.mirrors.clear();
         }
         if self.bases.contains_key(&base) {
@@ -364,7 +364,7 @@ impl GenerationsState {
         self.unreadable.contains(top_level)
     }
 
-    /// Returns the record to save for the top-level metadata at `url`.
+    /// Returns the generation record to save on disk for the top-level metadata at `url`.
     pub(super) fn record_for(&self, url: &Url) -> Option<GenerationRecord> {
         Some(self.top_level(url)?.to_record(url))
     }

@@ -58,8 +58,8 @@ impl MetadataDir {
         Ok((dir, latest.into_values().collect()))
     }
 
-    /// Appends `changed` to the log while the log is short, and otherwise rewrites all records. A failure is only
-    /// logged, because the metadata can be parsed again.
+    /// Appends `changed` to `roots.log` while that file is short, and otherwise rewrites all generation records. A
+    /// failure is only logged, because the metadata can be parsed again.
     pub(super) fn save_records(
         &self,
         changed: Option<GenerationRecord>,

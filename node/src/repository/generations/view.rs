@@ -24,7 +24,8 @@ pub struct RepositoryView {
     pub requested_at: Timestamp,
     /// The parsed package indexes of the current generation.
     pub catalogues: Vec<Arc<Catalogue>>,
-    /// The package indexes of the oldest earlier generation that has any parsed. Empty if there is no such generation.
+    /// The parsed package indexes of the oldest earlier generation that has at least one. Empty if there is no such
+    /// generation.
     pub earlier: Vec<Arc<Catalogue>>,
     /// Package indexes of the current generation that have not been parsed yet, although an earlier version of them
     /// was.

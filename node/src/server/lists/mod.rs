@@ -128,7 +128,7 @@ pub(super) async fn respond(
         NodeListKind::Metalink(path) => {
             let path = validate_file_path(path, repos)?;
             let place = MirroredPath::parse(&path, repos)?;
-            let repo = repos.for_base_url(&place.key);
+            let repo = repos.for_repomd_url(&place.key);
             if let Some(repo) = &repo {
                 operations.refresh_mirror_list(repo).await;
             }

@@ -14,7 +14,7 @@ use crate::os::clock::Timestamp;
 pub struct TrafficArchive([BTreeMap<u64, [u64; TOTALS_FIELDS]>; 3]);
 
 impl History {
-    /// Returns the intervals that can have changed since `since`.
+    /// Returns an archive of the history intervals whose totals can have changed since the time `since`.
     pub fn archive(&self, since: Timestamp) -> TrafficArchive {
         TrafficArchive(self.rings.each_ref().map(|ring| {
             let first = since.unix_seconds() / ring.step * ring.step;

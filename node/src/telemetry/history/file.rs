@@ -11,7 +11,7 @@ use std::path::Path;
 use super::ring::Slot;
 use super::{History, TOTALS_FIELDS, TrafficTotals};
 
-/// The number of records that hold the totals. They are written alternately, so one of them is always intact.
+/// The number of file records that hold the all-time totals. They are written alternately, so one is always intact.
 const TOTALS_RECORDS: usize = 2;
 
 /// The size of a record in bytes. A record consists of a start time, the sums and a checksum.
@@ -39,7 +39,8 @@ impl Layout {
 #[derive(Debug)]
 pub struct HistoryFile {
     file: std::fs::File,
-    /// A sequence number for the totals. It selects the record to write next, and identifies the newer one on reading.
+    /// A sequence number for the all-time totals. It selects which of their two records is written next, and identifies
+    /// the newer record when the file is read.
     turn: u64,
 }
 

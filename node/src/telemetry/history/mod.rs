@@ -184,7 +184,8 @@ impl History {
         self.total
     }
 
-    /// Raises the totals to at least `total`, which is what other nodes have on record for this node.
+    /// Raises the all-time totals to at least `total`, which holds the values that other nodes have saved for this
+    /// node.
     pub fn raise_to(&mut self, total: &TrafficTotals) {
         self.total = self.total.max(total);
     }

@@ -63,8 +63,8 @@ impl Ring {
         (first, sums.collect())
     }
 
-    /// Restores an interval that was read from disk. Set `elsewhere` if it came from another file and must be written
-    /// again. The interval is ignored if it does not belong in slot `slot_index`, for example after the ring was
+    /// Restores an interval that was read from disk. Set `elsewhere` if the interval came from another file and must be
+    /// written again. The interval is ignored if it does not belong in slot `place`, for example after the ring was
     /// resized.
     pub(super) fn restore(&mut self, place: usize, start: u64, sums: TrafficTotals, elsewhere: bool) {
         if start > 0 && start.is_multiple_of(self.step) && place < self.slots.len() && self.slot_index(start) == place {

@@ -17,7 +17,8 @@ use crate::telemetry::status::PersistentTotals;
 /// The maximum number of nodes in the table. It protects against a peer that reports invented nodes.
 const NODES_MAX: usize = 1024;
 
-/// Two days count as the same if they start less than this far apart, because nodes can be in different time zones.
+/// Two nodes' daily totals belong to the same day if their midnights are less than this far apart. Nodes can be in
+/// different time zones.
 const SAME_DAY: Duration = Duration::from_secs(12 * 3600);
 
 /// Traffic totals by node ID.
@@ -85,13 +86,13 @@ impl SiteHistory {
         self.merge(&node, own, now);
     }
 
-    /// Returns a lower bound for this node's totals, based on what peers have on record. This restores the totals if
-    /// the node's own history file is lost or outdated.
+    /// Returns a lower bound for this node's totals, based on the values that peers have saved for it. The bound
+    /// restores the totals if the node's own history file is lost or outdated.
     pub fn own_total(&self) -> TrafficTotals {
         self.nodes.get(&self.own).map_or_else(TrafficTotals::default, |known| known.total.plus(&self.before.total))
     }
 
-    /// Merges the totals of `node`, whether that node or another one reported them.
+    /// Merges the totals of `node` into the table, whether that node or another node reported them.
     pub fn merge(&mut self, node: &str, reported: PersistentTotals, now: Timestamp) {
         if !self.nodes.contains_key(node) && self.nodes.len() >= NODES_MAX {
             return;

@@ -12,10 +12,10 @@ use crate::telemetry::text::{format_link_speed, format_rough_duration};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberDetails {
-    /// It is `None` for a node that is too old to announce its version.
+    /// The node's imirror version, or `None` if the node is too old to announce it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The name of the group of nodes that are near each other.
+    /// The name of the node's zone, which is a group of nodes with a fast network between them.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub zone: String,
     /// The estimated rate at which the node can serve clients, in Mbit/s. Clients choose nodes in proportion to it.

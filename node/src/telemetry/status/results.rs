@@ -49,7 +49,7 @@ pub struct ListedChecksum {
     pub verified: Option<bool>,
 }
 
-/// An object in this node's store.
+/// An object in this node's cache.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoredObject {
     /// The BLAKE3 hash of the content, in hexadecimal.

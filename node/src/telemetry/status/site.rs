@@ -129,8 +129,8 @@ impl Site {
         self.nodes.first().map_or("", |node| &node.details.zone)
     }
 
-    /// Returns one message for each other site that has been discovered on this network. A site that is in use is
-    /// never advised to join another, because it would lose its token and its history.
+    /// Returns one message for each other site that has been discovered on this network. If this site is in use, the
+    /// message never advises joining the other site, because this site would lose its token and its history.
     pub fn other_sites(&self) -> Vec<String> {
         let mut sites: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for neighbour in &self.neighbours {
@@ -234,8 +234,8 @@ impl Status {
         self.reports().flat_map(|(name, it)| it.health.degraded.iter().map(move |why| (name, why.as_str()))).collect()
     }
 
-    /// Returns the entries of one list in the health of every node, each with the name of its node. `own` is the health
-    /// of this node.
+    /// Returns the entries of one `Health` field, selected by `list`, for all nodes. Each entry has the name of its
+    /// node. `own` is the health of this node.
     pub fn site_health<'a>(&'a self, own: &'a Health, list: fn(&Health) -> &Vec<String>) -> Vec<(&'a str, &'a str)> {
         let all =
             std::iter::once((self.node.name.as_str(), own)).chain(self.reports().map(|(name, it)| (name, &it.health)));
@@ -259,7 +259,8 @@ impl Status {
         self.clients.iter_mut().chain(reports.flat_map(|report| &mut report.clients)).chain(absent)
     }
 
-    /// Completes the copies of the popular packages. Only a node that has served a package knows which file to count.
+    /// Raises the copy count of each popular package to the highest count that a peer reports. Only a node that has
+    /// served a package knows which file's copies to count.
     pub fn merge_reported_copies(&mut self) {
         let reports = self.site.nodes.iter().filter_map(|node| node.report.as_ref());
         for reported in reports.flat_map(|report| &report.popular) {

@@ -18,7 +18,7 @@ pub struct Explanation {
     pub found: Vec<ExplainedFile>,
     /// The number of additional matching files that are not listed.
     pub more: u64,
-    /// Whether nothing has this name, so that the files match it only in part.
+    /// Whether no file has exactly this name, so that `found` has only partial matches.
     #[serde(default)]
     pub is_partial: bool,
 }
@@ -63,8 +63,9 @@ pub struct Reason {
 }
 
 impl Explanation {
-    /// Removes what only an administrator may see. That is the client addresses, because the packages that a machine
-    /// installs are private, and the partial matches that are neither cached nor listed, which may be private packages.
+    /// Removes the details that only an administrator may see. Client addresses are removed, because the packages that
+    /// a machine installs are private. Partial matches that are neither cached nor listed in metadata are removed,
+    /// because they may be private packages.
     pub fn for_public(mut self) -> Self {
         let is_public = |file: &Lookup| file.stored.is_some() || file.copies_elsewhere > 0 || file.said.is_some();
         self.found.retain(|found| !self.is_partial || is_public(&found.now));
