@@ -1,6 +1,6 @@
 //! Decides, from the responses so far, which node to use or what to wait for. This module does no I/O.
 //!
-//! 1. A node is usable if it has signed a list for this run, at an address that the site confirms.
+//! 1. A node is usable if it has signed a node list for this run, and the site confirms the node's address.
 //! 2. The nearest usable node determines the zone. Among equally near nodes, one in the client's subnet wins.
 //! 3. The nodes of that zone are ordered by weight, and the first one that is usable and near is chosen.
 
@@ -17,7 +17,7 @@ use super::state::{NetworkMemory, State};
 
 /// A node is as near as the nearest one if its round trip is at most twice as long, plus this margin.
 const NEAR_MARGIN: Duration = Duration::from_millis(2);
-/// The additional wait for the handshake of the preferred node, which is all that a firewalled node costs.
+/// The extra wait for the preferred node's TCP handshake. A node behind a firewall delays the choice by only this long.
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(20);
 /// The wait for the response of a node that has accepted the connection, and so is probably only busy.
 const RESPONSE_GRACE: Duration = Duration::from_millis(300);
@@ -39,7 +39,7 @@ pub(super) enum Step<'a> {
     /// Wait for more events, at most until this time.
     Wait(Duration),
     Use(Candidate<'a>),
-    /// No node is usable, and no list names an address that is left to ask.
+    /// No node is usable, and every address in the node lists has been tried.
     Nothing,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Candidate<'a> {
     pub(super) address: SocketAddr,
     pub(super) node: &'a ListedNode,
     pub(super) distance: Duration,
-    /// The list that `node` is from, which is the node's own unless it cannot sign.
+    /// The node list that contains `node`. The node has signed this list itself, unless it cannot sign.
     pub(super) list: &'a NodeList,
 }
 
@@ -61,13 +61,13 @@ pub(super) struct Situation<'a> {
     pub(super) network: &'a Network,
     pub(super) memory: &'a NetworkMemory,
     pub(super) except: &'a [String],
-    /// Whether the time is up, so that nothing is asked or awaited any more.
+    /// Whether the search has timed out, so that no further request is sent or awaited.
     pub(super) is_final: bool,
 }
 
 impl<'a> Situation<'a> {
     /// Returns the site's current key, or `None` if no node of the site has responded. A new key is accepted only if no
-    /// node still uses the known one, so that a node that moves to another site does not take clients with it.
+    /// node still uses the known key, so that a node that moves to another site does not take clients with it.
     pub(super) fn current_key(&self) -> Option<SiteKey> {
         let trusted = self.verified_lists().filter(|(_, verified)| verified.is_trusted);
         trusted.map(|(_, verified)| verified.list.key).min_by_key(|key| *key != self.state.key)
@@ -80,7 +80,7 @@ impl<'a> Situation<'a> {
         })
     }
 
-    /// Returns the lists that nodes of the site have signed for this run.
+    /// Returns the node lists that nodes of the site have signed for this run.
     pub(super) fn site_lists(&self) -> impl Iterator<Item = (&'a Probe<Reply>, &'a NodeList)> + use<'a> {
         let key = self.current_key();
         let lists = self.verified_lists().map(|(probe, verified)| (probe, &verified.list));
@@ -91,8 +91,8 @@ impl<'a> Situation<'a> {
     pub(super) fn candidates(&self) -> Vec<Candidate<'a>> {
         let lists: Vec<_> = self.site_lists().collect();
         let entries = || lists.iter().flat_map(|&(_, list)| list.nodes.iter().map(move |node| (node, list)));
-        // Anybody can relay a valid list, so the address must be confirmed too. A node does not know that a port is
-        // forwarded to it, so the administrator's word counts for such an address.
+        // Anybody can relay a valid node list, so the node's address must be confirmed too. A node does not know that a
+        // port is forwarded to it, so such an address is accepted if the administrator has configured it.
         let is_confirmed = |probe: &Probe<Reply>| {
             entries().any(|(node, _)| node.address == probe.address)
                 || probe.names.iter().any(|name| !self.state.listed_seeds.contains(&name.to_string()))
@@ -136,7 +136,7 @@ impl<'a> Situation<'a> {
         self.ask(listed).unwrap_or(Step::Nothing)
     }
 
-    /// Asks one node of each other zone, and waits for those that can still turn out to be nearer than `nearest`.
+    /// Asks one node of each other zone, and waits for the nodes that can still turn out to be nearer than `nearest`.
     fn measure_other_zones(
         &self,
         nearest: Candidate<'a>,
@@ -214,7 +214,7 @@ impl<'a> Situation<'a> {
         probe.connected.map(|(_, connection)| self.memory.distance(probe.address, connection.round_trip))
     }
 
-    /// Returns a key that orders near nodes from best to worst.
+    /// Returns a sort key that puts nodes in this machine's subnet first, and then orders nodes by distance.
     fn rank(&self, address: SocketAddr, distance: Duration) -> (bool, Duration) {
         (!self.network.is_on_link(address.ip()), distance)
     }

@@ -1,4 +1,4 @@
-//! Chooses from a fixed list: the first node that responds. Such nodes are not authenticated.
+//! Chooses the first node that responds from a fixed list of nodes. These nodes are not authenticated.
 
 use super::probes::Probes;
 use super::transport::{HostPort, Response, Transport};
@@ -31,7 +31,8 @@ pub(super) fn choose(transport: &mut impl Transport, nodes: &[HostPort], except:
     Choice { route, explanation: [reason].into_iter().chain(details).collect() }
 }
 
-/// Checks the body too, because on another network the address may belong to a server that accepts any request.
+/// Checks that the response comes from an imirror node. The body is checked too, because on another network the address
+/// may belong to a server that accepts any request.
 fn check_response(response: Response) -> Result<(), String> {
     match response.status {
         200 if String::from_utf8_lossy(&response.body).contains("FindProxyForURL") => Ok(()),

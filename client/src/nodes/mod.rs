@@ -1,9 +1,10 @@
 //! Finds, authenticates and chooses the node that this machine uses.
 //!
-//! A machine either follows a site, whose key it has pinned (`source.rs`), or has a fixed list of nodes (`fixed.rs`).
-//! To follow a site, `search.rs` requests the signed node list from the nodes in `state.rs`, and `decision.rs` says
-//! what to do next after each response. All network access goes through the trait in `transport.rs`, so the tests run
-//! in virtual time. There is no async runtime, because a package manager waits for the choice at every run.
+//! A machine either discovers the nodes of a site whose key it has pinned (`source.rs`), or has a fixed list of nodes
+//! (`fixed.rs`). For discovery, `search.rs` requests the signed node list from the nodes that `state.rs` remembers, and
+//! `decision.rs` decides what to do after each response. All network access goes through the trait in `transport.rs`,
+//! so the tests run in virtual time. There is no async runtime, because a package manager waits for the choice at every
+//! run.
 
 mod command;
 mod decision;
@@ -35,7 +36,7 @@ use state::StateFiles;
 /// start a direct download within two seconds.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// What the caller is about to download.
+/// Describes the download for which a node is to be chosen.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
     /// The URL of the upstream server. If that server is much nearer than any node, no node is chosen.

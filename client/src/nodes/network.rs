@@ -7,7 +7,7 @@ use if_addrs::{IfAddr, Interface};
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
-/// This machine's place in the network.
+/// The properties by which this machine recognises its current network.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Network {
     /// This machine's addresses with their prefix lengths, except those of tunnels.
@@ -44,7 +44,7 @@ impl Network {
         }
     }
 
-    /// Returns a name for the network that is the same at each visit.
+    /// Returns an ID for the network, which is the same whenever this machine joins that network.
     pub(super) fn id(&self) -> String {
         // IPv6 prefixes often change daily, so they are used only if there is nothing better.
         let addresses = self.addresses.iter().filter(|address| address.addr().is_ipv4() || self.gateway.is_none());
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn network_id_depends_on_the_gateway_and_not_on_the_lease() {
+    fn network_id_depends_on_the_gateway_and_not_on_the_dhcp_lease() {
         let id = |address: &str, gateway: &str| {
             let addresses = vec![address.parse().unwrap()];
             Network { addresses, gateway: Some(gateway.into()), ..Network::default() }.id()

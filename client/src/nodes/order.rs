@@ -10,7 +10,8 @@ use imirror_common::node_list::ListedNode;
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 const ROOT_OF_TWO: u64 = 0x6a09_e667_f3bc_c909;
 
-/// Returns a client's position, a fraction of 2^64. It depends on nothing that an image of the machine contains.
+/// Returns a client's position, a fraction of 2^64 that determines its order of nodes. The position does not depend on
+/// any file, so machines cloned from one disk image get different positions.
 ///
 /// `local` is the client's own address, and `seen` is the address that nodes see. Behind NAT, many virtual machines can
 /// have the same pair of addresses, so `boot_id` is used too.

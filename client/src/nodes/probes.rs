@@ -1,4 +1,4 @@
-//! Sends the same request to many addresses at once, and records how far each has got.
+//! Sends the same request to many addresses at once, and records the progress of each request.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ const MAX_PROBES: usize = 96;
 /// The maximum number of addresses that are accepted from mDNS responses.
 const MAX_ANNOUNCEMENTS: usize = 32;
 
-/// One request to one address. `T` is the meaning of a valid response.
+/// One request to one address. `T` is the result of parsing a valid response.
 pub(super) struct Probe<T> {
     pub(super) address: SocketAddr,
     /// The configured nodes that have this address.
@@ -37,7 +37,7 @@ impl<T> Probe<T> {
         self.outcome.as_ref()?.as_ref().ok()
     }
 
-    /// Describes the probe for the user. `describe` does so for a valid response.
+    /// Describes the probe's outcome for the user. `describe` supplies the text for a valid response.
     pub(super) fn explain(&self, describe: impl FnOnce(&T) -> String) -> String {
         let outcome = match &self.outcome {
             Some(Ok(response)) => describe(response),
@@ -50,7 +50,7 @@ impl<T> Probe<T> {
 }
 
 impl<T> Probes<T> {
-    /// Prepares to request `target`. Without a target, the probes only connect.
+    /// Creates an empty set of probes for the request target `target`. Without a target, the probes only connect.
     pub(super) fn new(target: Option<String>) -> Self {
         Self { target, all: Vec::new(), resolving: Vec::new(), announcements: 0, now: Duration::ZERO }
     }

@@ -21,14 +21,15 @@ const NODES_ASKED_FIRST: usize = 8;
 const FALLBACK_DELAY: Duration = Duration::from_millis(50);
 /// The wait for responses to the mDNS query.
 const MULTICAST_WAIT: Duration = Duration::from_millis(150);
-/// The wait on a network where no node responded last time.
+/// The search timeout on a network where no node responded last time.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
-/// How long the short timeout applies before the full one is tried again, in case the nodes are only far away.
+/// How long `SHORT_TIMEOUT` applies before the full timeout is tried again, in case the nodes are only far away.
 const SHORT_TIMEOUT_SECONDS: u64 = 24 * 3600;
-/// A server must be nearer than the node by this time, and by a quarter, for downloads to bypass the cache. The path to
-/// such a server does not lead through the node's network, so it does not use the site's uplink.
-const SERVER_ADVANTAGE: Duration = Duration::from_millis(5);
-/// The longest time spent on measuring the distance to the server.
+/// An upstream server must be nearer than the node by this time, and by a quarter of the node's round trip, for
+/// downloads to bypass the cache. The path to such a server does not lead through the node's network, so it does not
+/// use the site's uplink.
+const MIN_SERVER_ROUND_TRIP_ADVANTAGE: Duration = Duration::from_millis(5);
+/// The longest time spent on measuring the round trip to the upstream server.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(300);
 /// The wait for a node during the setup.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +99,8 @@ fn deadline(situation: &Situation<'_>, unix_time: u64) -> Duration {
     if situation.current_key().is_some() || !was_unreachable_recently(situation.memory, unix_time) {
         return TIMEOUT;
     }
-    // The timeout starts again after a handshake, so that a busy client or a far node can end the short timeouts.
+    // The timeout restarts after a TCP handshake. Otherwise a busy client, or one whose node is far away, would stay on
+    // the short timeout.
     let pending = situation.probes.all.iter().filter(|probe| probe.outcome.is_none());
     let latest_handshake = pending.filter_map(|probe| probe.connected).map(|(since, it)| since + it.round_trip).max();
     let expected_handshake = situation.memory.shortest_round_trip();
@@ -172,9 +174,10 @@ fn conclude(
     Choice { route, explanation: [reason].into_iter().chain(details).collect() }
 }
 
-/// Measures whether `server` is much nearer than a node at `distance`. Contacts the server only if it can be.
+/// Measures whether the upstream `server` is much nearer than a node at `distance`. The server is not contacted if the
+/// node is too near for that to be possible.
 fn is_server_nearer(transport: &mut impl Transport, server: &HostPort, distance: Duration) -> bool {
-    let limit = distance.saturating_sub(SERVER_ADVANTAGE.max(distance / 4));
+    let limit = distance.saturating_sub(MIN_SERVER_ROUND_TRIP_ADVANTAGE.max(distance / 4));
     if limit.is_zero() {
         return false;
     }
@@ -223,7 +226,7 @@ fn updated_state(situation: &Situation<'_>, chosen: Option<Candidate<'_>>, unix_
     state
 }
 
-/// Returns the pin for the site of the first of `seeds` that responds, or for the site with `key`.
+/// Returns the settings that pin a site: the site with `key`, or else the site of the first of `seeds` that responds.
 ///
 /// With a key, no node has to respond, so that an image can be prepared away from the site.
 pub(super) fn pin(

@@ -15,7 +15,7 @@ use super::mdns;
 use super::network::Network;
 use super::transport::{Connection, Event, HostPort, Response, Transport};
 
-/// The maximum size of a response with its headers.
+/// The maximum size of a node's response, including its headers.
 const MAX_RESPONSE_BYTES: usize = node_list::MAX_BYTES + 4096;
 /// The maximum number of addresses that are tried for one host name.
 const MAX_ADDRESSES_PER_NAME: usize = 4;

@@ -18,7 +18,7 @@ const MAX_FILE_BYTES: u64 = 256 * 1024;
 /// The maximum number of nodes that are used from the file `site`.
 const MAX_SEEDS: usize = 8;
 
-/// Where the settings come from.
+/// Where the settings that name the site or its nodes come from.
 #[derive(Debug, Clone)]
 pub enum Source {
     /// The files that the setup script installs, and the machine's state file.
@@ -34,7 +34,7 @@ pub(super) enum Settings {
     Fixed(Vec<HostPort>),
 }
 
-/// The content of the file `site`.
+/// The content of the file `site`: the key of the site that this machine trusts, and some of the site's nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Pin {
     pub(super) key: SiteKey,
@@ -59,7 +59,8 @@ impl Source {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Ok(fixed_list(&read_bounded(&nodes).with_context(|| format!("cannot read {}", nodes.display()))?))
             }
-            // A damaged pin never falls back to the fixed list, whose addresses are not authenticated.
+            // If the file `site` is damaged, the fixed node list is not used instead, because its addresses are not
+            // authenticated.
             text => {
                 let pin = text.map_err(anyhow::Error::from).and_then(|text| text.parse());
                 Ok(Settings::Site(pin.with_context(|| format!("cannot read {}", site.display()))?, state))

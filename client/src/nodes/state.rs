@@ -30,24 +30,24 @@ pub(super) struct State {
     pub(super) key: SiteKey,
     /// The ID of the node that was chosen last, on any network.
     pub(super) last_node_id: Option<String>,
-    /// The nodes of the latest list, in the order in which they are asked.
+    /// The addresses from the latest node list, in the order in which they are asked.
     pub(super) nodes: Vec<SocketAddr>,
     /// Nodes that are no longer listed, most recent first. They may only have been down or cut off.
     pub(super) former_nodes: Vec<SocketAddr>,
-    /// The pinned names and addresses that a node has listed as its own address. Unlike a forwarded port, such an
-    /// address is used only while it is listed.
+    /// The names and addresses from the file `site` that a node has listed as its own address. Unlike a forwarded port,
+    /// such an address is used only while it is in the node list.
     pub(super) listed_seeds: BTreeSet<String>,
     /// The networks that this machine has been on, most recent first.
     networks: Vec<NetworkMemory>,
 }
 
-/// What happened on one network.
+/// The results of earlier searches for nodes on one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct NetworkMemory {
     id: String,
     /// The node that was chosen last.
     pub(super) last_node: Option<SocketAddr>,
-    /// The Unix time of the last full wait, if no node has responded since then.
+    /// The Unix time of the last search that waited for the full timeout, if no node has responded since then.
     pub(super) unreachable_since: Option<u64>,
     /// The shortest recent round trip to each node, in microseconds.
     round_trips: BTreeMap<SocketAddr, u64>,
@@ -89,7 +89,7 @@ impl NetworkMemory {
     }
 
     /// Returns the distance to a node: the shortest round trip that was seen recently, which ignores the jitter of a
-    /// wireless network. Each longer measurement raises it a little, so that it follows a lasting change.
+    /// wireless network. Each longer measurement raises the distance a little, so that a lasting change takes effect.
     pub(super) fn distance(&self, node: SocketAddr, measured: Duration) -> Duration {
         let measured = u64::try_from(measured.as_micros()).unwrap_or(u64::MAX);
         let raised = |known: &u64| known.saturating_add(cmp::max(known / 4, ROUND_TRIP_STEP_MICROS));

@@ -1,4 +1,4 @@
-//! Tests of whole choices: in a simulated network with virtual time, and with real sockets on the loopback interface.
+//! Tests of choosing a node: in a simulated network with virtual time, and with real sockets on the loopback interface.
 
 mod loopback;
 mod simulation;
@@ -43,7 +43,7 @@ fn healthy_lan_costs_one_request_and_leaves_the_state_unchanged() {
 }
 
 #[test]
-fn added_node_takes_its_share_at_the_next_run() {
+fn added_node_gets_its_share_of_clients_at_the_next_run() {
     let mut clients = neighbours(8);
     clients.iter_mut().for_each(|client| drop(client.run(&lan(1))));
     assert!(matches!(shares(&lan(2), clients)[..], [3..=5, 3..=5]));
@@ -80,7 +80,7 @@ fn machine_that_is_a_node_uses_itself() {
 }
 
 #[test]
-fn client_follows_while_all_nodes_are_replaced() {
+fn client_keeps_finding_the_site_while_all_nodes_are_replaced() {
     let mut client = Client::at("10.0.9.100");
     for first in 1..5 {
         let world = World::new([first, first + 1].map(|host| Server::node(&format!("10.0.1.{host}"))).into());
@@ -98,7 +98,7 @@ fn node_that_was_missing_from_the_last_list_is_still_found() {
 }
 
 #[test]
-fn node_at_a_new_address_is_found_by_mdns_among_strangers() {
+fn node_at_a_new_address_is_found_by_mdns_among_foreign_servers() {
     let stranger = |ip| Server { key: 9, ..Server::node(ip) };
     let world = World::new(vec![stranger("10.0.1.1"), stranger("10.0.1.2"), Server::node("10.0.1.77")]);
     let run = Client::at("10.0.1.100").run(&world);
@@ -106,7 +106,7 @@ fn node_at_a_new_address_is_found_by_mdns_among_strangers() {
 }
 
 #[test]
-fn stranger_that_relays_a_valid_list_is_not_used() {
+fn foreign_server_that_relays_a_valid_node_list_is_not_used() {
     let mut client = Client::at("10.0.1.100");
     client.run(&lan(1));
     let relay = |ip| Server { behaviour: Behaviour::RelaysTo(0), key: 9, ..Server::node(ip) };
@@ -129,7 +129,7 @@ fn pinned_name_with_a_forwarded_port_is_used() {
 }
 
 #[test]
-fn invalid_responses_send_the_client_direct_within_two_seconds() {
+fn invalid_responses_make_the_client_bypass_the_cache_within_two_seconds() {
     use Behaviour::*;
     for behaviour in [Forges, Replays, Truncates, Hangs, Unreachable, Refuses, Status(403), Status(404), Status(200)] {
         let mut world = lan(1);
@@ -140,7 +140,7 @@ fn invalid_responses_send_the_client_direct_within_two_seconds() {
 }
 
 #[test]
-fn unreachable_and_hanging_nodes_cost_little() {
+fn unreachable_and_hanging_nodes_delay_the_choice_only_briefly() {
     for (behaviour, most) in [(Behaviour::Unreachable, 50), (Behaviour::Hangs, 650)] {
         let mut world = lan(20);
         world.servers[1..].iter_mut().for_each(|server| server.behaviour = behaviour);
@@ -175,7 +175,7 @@ fn own_subnet_decides_between_near_zones_and_round_trip_overrules_a_zone_name() 
 }
 
 #[test]
-fn jitter_does_not_move_a_client_but_a_lasting_change_does() {
+fn client_changes_nodes_after_a_lasting_delay_but_not_after_jitter() {
     let site =
         |main| World::new(vec![Server::node("10.0.1.1").far("main", main), Server::node("10.0.2.1").far("annex", 6)]);
     let mut client = Client::at("10.0.9.100");
@@ -185,7 +185,7 @@ fn jitter_does_not_move_a_client_but_a_lasting_change_does() {
 }
 
 #[test]
-fn laptop_goes_direct_only_if_the_server_is_much_nearer() {
+fn laptop_bypasses_the_cache_only_if_upstream_is_much_nearer() {
     for (to_node, to_server, is_direct) in
         [(30, 1, true), (30, 20, true), (30, 28, false), (30, 90, false), (4, 0, false)]
     {
@@ -211,7 +211,7 @@ fn congested_node_in_the_own_subnet_is_not_mistaken_for_a_far_one() {
 }
 
 #[test]
-fn foreign_network_costs_one_wait_whatever_the_clock_says() {
+fn network_without_nodes_costs_one_full_timeout_even_with_a_wrong_clock() {
     let (hotel, mut laptop) = (World::new(Vec::new()), Client::at("192.168.0.7"));
     let mut wait = |unix_time: u64| {
         laptop.unix_time = unix_time;
@@ -271,7 +271,7 @@ fn fixed_list_yields_its_first_node_that_responds() {
 }
 
 #[test]
-fn pin_takes_the_key_from_the_node_or_checks_the_given_one() {
+fn pinning_takes_the_site_key_from_the_node_or_checks_the_given_key() {
     let pin = |world: &World, seed: Option<u8>| {
         let (transport, key) = (&mut world.connect(&Client::at("10.0.1.100")), seed.map(|seed| key(seed).public_key()));
         search::pin(transport, key, vec!["10.0.1.1".parse().unwrap()], "nonce".into()).map_err(|it| it.to_string())

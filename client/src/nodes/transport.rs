@@ -36,7 +36,7 @@ pub(super) enum Event {
     Connected(SocketAddr, Connection),
     /// The response, or the reason why there is none.
     Finished(SocketAddr, Result<Response, String>),
-    /// Something on the local network claims to be a node.
+    /// An mDNS response claims that a node has this address.
     Announced(SocketAddr),
 }
 

@@ -93,7 +93,8 @@ fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address).with_context(|| format!("the local proxy cannot listen on {address}"))
 }
 
-/// Runs `future` on the calling thread. One thread is the fastest for small files, and large ones are hashed on others.
+/// Runs `future` on the calling thread. One thread is fastest for small files, and large files are hashed on other
+/// threads.
 fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

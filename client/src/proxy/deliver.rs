@@ -25,10 +25,10 @@ use super::{Proxy, Request};
 /// Timeout for content that is verified completely before its response begins.
 const BUFFERED_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The memory that each piece takes in addition to its bytes.
+/// The memory that each buffered piece of a download takes in addition to its bytes.
 const PIECE_OVERHEAD_BYTES: usize = 64;
 
-/// A file whose digest is known from a source that is trusted, which a node is not.
+/// A file whose digest is known from a trusted source. A node is not a trusted source.
 #[derive(Debug, Clone)]
 pub(super) struct Content {
     pub(super) digest: Digest,
@@ -36,8 +36,8 @@ pub(super) struct Content {
     pub(super) url: Url,
     /// The path and query with which the file is requested from a node.
     pub(super) node_path: String,
-    /// The length of the start of `url` that names the repository. If that part looks as if it contains a token, the
-    /// node is bypassed. The rest is not examined, because digests and commit IDs look like tokens.
+    /// The length of the prefix of `url` that names the repository. If that prefix seems to contain a token, the node
+    /// is bypassed. The rest of the URL is not examined, because digests and commit IDs look like tokens.
     pub(super) repository_length: usize,
 }
 
@@ -58,7 +58,8 @@ impl Content {
 
 /// Responds to `request` with `content`. The tool gets the last byte only if the digest matches.
 ///
-/// An open range gets the whole file with status 200, because the start that the tool already has was never verified.
+/// A request for an open range gets the whole file with status 200, because the bytes that the tool already has were
+/// never verified.
 ///
 /// # Errors
 /// Fails if the response cannot begin. HEAD requests and closed ranges are declined, because they cannot be verified.
@@ -70,7 +71,7 @@ pub(super) async fn deliver(proxy: &Arc<Proxy>, request: &Request, content: Cont
     while !download.state.is_due(Instant::now()) && !download.is_over_budget {
         download.advance().await?;
     }
-    let (length, source) = (download.state.begin(), download.source.header());
+    let (length, source) = (download.state.begin(), download.source.source_header_value());
     let mut response = Response::new(streaming_body(futures_util::stream::try_unfold(download, Download::next_piece)));
     let headers = response.headers_mut();
     headers.extend([(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")), (SOURCE, source)]);
@@ -104,7 +105,7 @@ pub(super) async fn fetch_verified(
         download.state.begin();
         download.memory.release();
         let pieces: Vec<Bytes> = std::iter::from_fn(|| download.state.pop()).collect();
-        Ok((proxy.memory.admit(pieces.concat())?, download.source.header()))
+        Ok((proxy.memory.admit(pieces.concat())?, download.source.source_header_value()))
     };
     with_timeout(BUFFERED_TIMEOUT, FailureKind::Interrupted, &server, fetch).await
 }
@@ -115,14 +116,15 @@ pub(super) fn is_deliverable(request: &Request) -> bool {
     request.method() == Method::GET && request.headers().get(RANGE).is_none_or(is_open)
 }
 
-/// Returns the only headers of a tool that are sent with anonymous requests. Credentials are never among them.
+/// Returns the tool's headers that are forwarded in anonymous requests: `Accept` and `User-Agent`, but never
+/// credentials.
 pub(super) fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     let forwarded = headers.iter().filter(|(name, _)| [ACCEPT, USER_AGENT].contains(name));
     forwarded.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Requests `path` from the node for `origin`, and returns the body of a 200 response. No other response of a node is
-/// passed on: after a 401, for example, a tool would send its password.
+/// Requests `path` from the node chosen for `origin`, and returns the body of a 200 response. No other response from a
+/// node is forwarded: after a 401, for example, a tool would send its password.
 pub(super) async fn request_from_node(
     proxy: &Proxy,
     origin: Option<&Url>,
@@ -151,7 +153,7 @@ enum Source {
 }
 
 impl Source {
-    fn header(&self) -> HeaderValue {
+    fn source_header_value(&self) -> HeaderValue {
         header_text(&match self {
             Self::Node(node) => format!("node {}", node.address()),
             Self::Origin { why_not_node } => format!("origin; {why_not_node}"),

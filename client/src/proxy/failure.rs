@@ -70,8 +70,8 @@ impl Failure {
         }
     }
 
-    /// Logs the failure and returns an error response. It has no body, because libostree would prepend that to the file
-    /// from its next server.
+    /// Logs the failure and returns an error response. The response has no body, because libostree would prepend the
+    /// body to the file from its next server.
     pub(super) fn into_response(self, url: &Url, status: StatusCode) -> Response {
         self.log(url, "Cannot serve");
         self.response(status)

@@ -16,10 +16,10 @@ use super::failure::FailureKind;
 const HOLD_TIME: Duration = Duration::from_secs(2);
 const MAX_HELD_BYTES: u64 = 16 * 1024 * 1024;
 
-/// How often one download is resumed after the origin has interrupted it.
+/// The maximum number of times that one download is resumed after the origin has interrupted it.
 const MAX_ORIGIN_RETRIES: u32 = 3;
 
-/// What follows a failure of the current source.
+/// How a download continues after its current source has failed.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Recovery {
     /// Everything received so far has been discarded. Request the whole file from the origin.
@@ -44,8 +44,8 @@ pub(super) struct HoldBack {
 }
 
 impl HoldBack {
-    /// Records the length that a source announces for the whole file. Returns false if the tool has already been told
-    /// another length.
+    /// Records the length that a source announces for the whole file. Returns false if the response has already begun
+    /// with another length.
     pub(super) fn accept_length(&mut self, length: Option<u64>) -> bool {
         if !self.has_begun {
             self.length = length;
@@ -107,7 +107,7 @@ impl HoldBack {
             return Recovery::GiveUp;
         }
         if !self.has_begun && is_node {
-            // The node's bytes may be wrong, and nothing depends on them yet.
+            // Discard the node's bytes. They may be wrong, and the tool has not received any of them yet.
             (self.pieces, self.received, self.length) = (VecDeque::new(), 0, None);
             return Recovery::Restart;
         }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn source_cannot_change_the_length_that_the_tool_was_told() {
+    fn source_cannot_change_the_length_after_the_response_has_begun() {
         let now = Instant::now();
         let mut state = after(Some(2), &["a"], now);
         state.begin();

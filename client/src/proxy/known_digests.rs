@@ -1,4 +1,4 @@
-//! Remembers the digests that index pages and other metadata list, because a tool's request for a file names none.
+//! Remembers the digests that index pages and other metadata list, because a tool's request for a file has no digest.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -8,10 +8,10 @@ use imirror_common::url::{KeyHash, Url};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 
-/// The number of files in each of the two generations. Together they take about 13 MiB.
+/// The number of digests in each of the two tables in `Generations`. Together the tables take about 13 MiB.
 const GENERATION_SIZE: usize = if cfg!(test) { 100 } else { 100_000 };
 
-/// The SHA-256 of a file, or `None` if different ones have been listed.
+/// The SHA-256 of a file, or `None` if conflicting digests have been listed for the file.
 type Entry = Option<[u8; 32]>;
 
 /// The SHA-256 digests of the files that were listed most recently.
@@ -50,7 +50,8 @@ impl KnownDigests {
     }
 }
 
-/// Ignores percent-encoding, because pip encodes a link in its own way before it requests the file.
+/// Returns the lookup key for `url`. The key ignores percent-encoding, because pip encodes a link in its own way before
+/// it requests the file.
 fn key_of(url: &Url) -> KeyHash {
     KeyHash::of(&Cow::<[u8]>::from(percent_decode_str(url.as_str())))
 }

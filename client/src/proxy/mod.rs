@@ -52,14 +52,14 @@ pub(crate) const HUGGINGFACE_HUB: &str = "huggingface.co";
 /// A request from a tool.
 type Request = http::Request<hyper::body::Incoming>;
 
-/// What the proxy takes from its command line and its machine.
+/// The proxy's settings, which come from its command line and from the machine's configuration.
 struct Settings {
     nodes: Source,
     /// The directory for index pages. Without one, they are downloaded again for each request.
     cache_dir: Option<PathBuf>,
     /// The proxies through which this machine reaches origins.
     upstream_proxies: Matcher,
-    /// The TLS configuration, if it is not to be built from the machine's trust store.
+    /// The TLS configuration, or `None` to build it from the machine's trust store.
     tls: Option<Arc<ClientConfig>>,
     node_timeout: Duration,
     /// The `HOST[:PORT]` of the Hugging Face Hub.

@@ -1,8 +1,9 @@
 //! Keeps track of which node to use. [`crate::nodes`] finds a node; this module decides when to search again, and
 //! avoids nodes that have failed.
 //!
-//! A search can miss a node because this machine is busy. After such a search the proxy therefore keeps searching in the
-//! background, so the miss costs a few seconds of caching, and a node that is really down delays only the first request.
+//! A search can overlook a node because this machine is busy. After a search that finds no node, the proxy therefore
+//! keeps searching in the background. An overlooked node then costs a few seconds of caching, and a node that is really
+//! down delays only the first request.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,22 +18,22 @@ use super::failure::FailureKind;
 use super::spawn;
 use crate::nodes::{Query, Route, Source, choose};
 
-/// The age at which a choice is renewed in the background, and the age at which it is no longer used.
+/// The age at which the choice of a node is renewed in the background, and the age at which it is no longer used.
 const RENEWAL_AGE: Duration = Duration::from_secs(30);
 const EXPIRY_AGE: Duration = Duration::from_secs(300);
 
 /// How long a request waits for a search. A search takes less than two seconds unless this machine is overloaded.
 const SEARCH_WAIT: Duration = Duration::from_secs(4);
 
-/// While no node responds: the pause between searches, and how long the request that starts one waits for it.
+/// While no node responds: the pause between searches, and how long a request waits for the search that it has started.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(2);
 const OUTAGE_WAIT: Duration = Duration::from_millis(100);
 
-/// How long a node is avoided after its first, second and each further failure in a row. Wrong content counts as the
-/// last.
-const AVOIDANCE: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(10), Duration::from_secs(60)];
+/// How long a node is avoided after its first, second and each further failure in a row. A node that has sent wrong
+/// content is avoided for the longest of these times.
+const AVOIDANCE_PERIODS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(10), Duration::from_secs(60)];
 
-/// Maximum number of origins with a choice, and of nodes with a record of failures.
+/// Maximum number of origins for which the chosen node is remembered, and of nodes whose failures are remembered.
 const MAX_ENTRIES: usize = 64;
 
 const NO_NODE: &str = "no node is available";
@@ -113,7 +114,7 @@ enum Step {
     Wait(Duration),
 }
 
-/// The decisions, without I/O.
+/// The state from which the node for each request is decided. Its methods do no I/O.
 #[derive(Default)]
 struct ChoiceState {
     /// When each origin's choice was made, and the node, which is `None` if the origin is much nearer than any node.
@@ -126,13 +127,13 @@ struct ChoiceState {
 
 struct FailureRecord {
     last: Instant,
-    /// The index into `AVOIDANCE`.
+    /// The index into `AVOIDANCE_PERIODS`.
     level: usize,
 }
 
 impl FailureRecord {
     fn is_avoided(&self, now: Instant) -> bool {
-        now < self.last + AVOIDANCE[self.level]
+        now < self.last + AVOIDANCE_PERIODS[self.level]
     }
 }
 
@@ -156,7 +157,7 @@ impl ChoiceState {
         (step, Some(Query { server: server.clone(), except: avoided.map(|(node, _)| node.clone()).collect() }))
     }
 
-    /// Records the result of a search. Returns whether it begins or ends an outage.
+    /// Records the result of a search. Returns whether this result begins or ends a period in which no node responds.
     fn record_search(&mut self, server: Option<String>, route: Route, now: Instant) -> bool {
         let was_outage = self.outage.is_some();
         (self.is_searching, self.outage) = (false, (route == Route::NoNode).then_some(now));
@@ -183,10 +184,10 @@ impl ChoiceState {
     /// Records that a request to `node` that began at `since` has failed.
     fn record_failure(&mut self, node: &str, since: Instant, is_wrong_content: bool, now: Instant) {
         let level = match self.failures.get(node) {
-            _ if is_wrong_content => AVOIDANCE.len() - 1,
+            _ if is_wrong_content => AVOIDANCE_PERIODS.len() - 1,
             // Concurrent requests that fail together count once.
             Some(record) if since <= record.last => return,
-            Some(record) => (record.level + 1).min(AVOIDANCE.len() - 1),
+            Some(record) => (record.level + 1).min(AVOIDANCE_PERIODS.len() - 1),
             None => 0,
         };
         if self.failures.len() >= MAX_ENTRIES {
@@ -204,7 +205,7 @@ mod tests {
     const NODE: &str = "node.example.org:3142";
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Returns the next step, and the nodes that the search avoids if one starts.
+    /// Returns the next step and, if a search starts, the number of nodes that the search avoids.
     fn step(state: &mut ChoiceState, now: Instant) -> (Step, Option<usize>) {
         let (step, search) = state.next_step(&None, now);
         (step, search.map(|query| query.except.len()))

@@ -1,5 +1,5 @@
 //! Keeps index pages on disk, so that they can be revalidated. pip caches nothing that it gets over plain HTTP, and the
-//! proxy exits when it is idle. A cached page is never served without the index's confirmation.
+//! proxy exits when it is idle. A cached page is never served without revalidation.
 //!
 //! A file consists of the SHA-256 of the rest, a [`PageHeaders`] as one line of JSON, and the page as it was received.
 
@@ -18,17 +18,17 @@ use tokio::task::spawn_blocking;
 
 use super::memory::MemoryBudget;
 
-/// The size to which the cache is reduced, and the largest file in it, in bytes.
+/// The size to which eviction reduces the page cache, and the maximum size of one file in the cache, in bytes.
 const MAX_CACHE_BYTES: u64 = 128 * 1024 * 1024;
 const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Every file counts as at least this many bytes, which also limits the number of files.
 const MIN_FILE_BYTES: u64 = 32 * 1024;
 
-/// The cache is reduced at the first write, and again whenever this many bytes have been written.
+/// Eviction runs at the first write, and again whenever this many bytes have been written.
 const EVICTION_INTERVAL_BYTES: u64 = 8 * 1024 * 1024;
 
-/// What is kept of a page's response besides its body.
+/// The URL and the response headers that are cached with a page.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PageHeaders {
     /// The URL after all redirects, to which the page's links are relative.
@@ -85,7 +85,7 @@ impl PageCache {
     }
 }
 
-/// The ending of the cache's files. Eviction deletes no others.
+/// The suffix of the cache's file names. Eviction deletes only files with this suffix.
 const SUFFIX: &str = ".imirror-page";
 
 fn file_name(key: KeyHash) -> String {

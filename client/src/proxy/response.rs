@@ -12,7 +12,7 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use super::failure::Failure;
 
 /// The response header that states where content came from: `node HOST:PORT`, or `origin; REASON`. If the source
-/// changes during a response, it names the first one.
+/// changes during a response, the header names the first source.
 pub(super) const SOURCE: HeaderName = HeaderName::from_static("imirror-source");
 
 /// The response header that states why a request failed. Most tools do not show the body of an error.

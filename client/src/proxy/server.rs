@@ -20,8 +20,9 @@ use tokio::sync::Semaphore;
 use super::adapters::{self, Port};
 use super::{Proxy, response, spawn};
 
-/// Maximum number of open connections from tools. With one upstream connection for each, and the idle ones, this stays
-/// below the usual limit of 1,024 open files. Further connections wait in the listen queue.
+/// Maximum number of open connections from tools. With one upstream connection for each, plus the idle upstream
+/// connections, the total stays below the usual limit of 1,024 open files. Further connections wait in the listen
+/// queue.
 const MAX_CONNECTIONS: usize = 384;
 
 /// Maximum size of a connection's buffers, and so of a request's headers, in bytes.
@@ -61,7 +62,7 @@ pub(super) async fn serve(
                 tracing::warn!("Cannot accept a connection: {error}");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
-            // This loop holds one slot itself.
+            // No connection is open: the only permit in use is the one that this loop holds.
             Err(_) if slots.available_permits() == MAX_CONNECTIONS - 1 => break,
             Err(_) => {}
         }
@@ -79,7 +80,7 @@ async fn accept(listeners: &[(Port, TcpListener)]) -> io::Result<(Port, TcpStrea
 }
 
 async fn serve_connection(proxy: Arc<Proxy>, port: Port, stream: TcpStream) {
-    // A socket unit can be edited to listen on any address.
+    // Serve only local clients, because a socket unit can be edited to listen on any address.
     if !stream.peer_addr().is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
         return;
     }

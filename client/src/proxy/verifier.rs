@@ -5,12 +5,12 @@ use imirror_common::digest::Digest;
 use imirror_common::hashing::DigestHasher;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-/// A larger piece is hashed on another thread, while the next one is being received.
+/// A piece that is larger than this is hashed on another thread, while the next piece is being received.
 const MAX_INLINE_BYTES: usize = 32 * 1024;
 
 pub(super) struct Verifier {
     expected: Digest,
-    /// This is `None` while `running` has the hasher, and after the end.
+    /// `None` while the task in `running` owns the hasher, and after the end of the stream.
     hasher: Option<DigestHasher>,
     running: Option<JoinHandle<DigestHasher>>,
 }

@@ -43,11 +43,11 @@ impl Target {
     }
 }
 
-/// The outcome of applying some targets.
+/// The file changes for a set of tools, and the files that each tool has afterwards.
 #[derive(Default)]
 pub(super) struct ChangeSet {
-    /// In this order, no setting ever refers to a missing file: imirror's files are written, then other files are
-    /// edited, and then obsolete files are deleted.
+    /// The changes, ordered so that no setting ever refers to a missing file: imirror's files are written, then other
+    /// files are edited, and then obsolete files are deleted.
     pub(super) changes: Vec<Change>,
     /// The files of each tool that is set up afterwards, including the shared ones.
     pub(super) files: BTreeMap<&'static str, BTreeSet<String>>,
@@ -56,7 +56,7 @@ pub(super) struct ChangeSet {
 impl ChangeSet {
     pub(super) fn new(machine: &Machine, inventory: &Inventory, targets: &[Target]) -> Result<Self> {
         let mut wanted: OwnedFiles = targets.iter().flat_map(|target| target.plan.files.clone()).collect();
-        // The Python proxy stays until a tool has been tested with its replacement.
+        // The Python proxy of earlier releases stays until a tool has been tested with the new local proxy.
         let keeps_shared_files = wanted.is_empty() && (targets.is_empty() || machine.exists(units::PYTHON_PROXY));
         // Returns the files that a tool needs apart from the shared ones, or `None` if it is not set up afterwards.
         let own_paths = |name: &str| -> Option<Vec<&str>> {
@@ -104,7 +104,7 @@ impl ChangeSet {
         Ok(())
     }
 
-    /// Returns whether `change` is made for the sake of `target`, possibly among others.
+    /// Returns whether `change` is made for the tool in `target`, and possibly for other tools too.
     pub(super) fn concerns(&self, change: &Change, target: &Target, inventory: &Inventory) -> bool {
         let name = target.tool.name();
         self.files.get(name).is_some_and(|files| files.contains(&change.path))

@@ -26,8 +26,8 @@ const PLUGIN_FILES: [(&str, &str); 4] = [
     ("__pycache__", "This file prevents cached bytecode.\n"),
 ];
 
-/// Where the installers put conda and pixi. These copies are only read, for their default host. A false host in one of
-/// them would merely be cached too, with digests from that host.
+/// Where the installers put conda and pixi in home directories. These installations are only read, to find the host of
+/// their default channels. If a user forges that host, it is merely cached too, with digests from that host.
 const CONDA_IN_HOMES: [&str; 2] = ["/root/*/bin/conda", "/home/*/*/bin/conda"];
 const PIXI_IN_HOMES: [&str; 2] = ["/root/.pixi/bin/pixi", "/home/*/.pixi/bin/pixi"];
 
@@ -51,7 +51,7 @@ impl Tool for Conda {
         let mut directories: Vec<_> = installations.iter().flat_map(|conda| site_packages(machine, conda)).collect();
         directories.sort_unstable();
         directories.dedup();
-        // A user's conda is never changed, but its owner can add the plugin, so that is installed anyway.
+        // A user's conda is never changed, but its owner can add the plugin, so the plugin is installed anyway.
         let in_homes =
             find_in_homes(machine, CONDA_IN_HOMES).into_iter().flat_map(|conda| site_packages(machine, &conda));
         let directory = directories.iter().cloned().chain(in_homes).next();
@@ -128,7 +128,8 @@ fn find_in_homes(machine: &Machine, patterns: [&str; 2]) -> Vec<String> {
     patterns.iter().flat_map(|pattern| machine.glob(pattern)).collect()
 }
 
-/// pixi has no command or file that shows its default host, so this searches the binary for `https://conda.NAME.org`.
+/// Returns the host of pixi's default channels. No command or file shows this host, so the pixi binary is searched for
+/// `https://conda.NAME.org`.
 fn read_pixi_host(machine: &Machine, path: &str) -> Option<String> {
     let path = machine.locate_entry(&machine.resolve(path).ok()?).ok().filter(|path| path.is_file())?;
     let pieces = BufReader::new(File::open(path).ok()?.take(MAX_PIXI_BYTES)).split(b':');

@@ -22,13 +22,13 @@ const HOSTS_DIRECTORY: &str = "/etc/containerd/certs.d";
 /// The plugin that has the registry settings in version 2 of the file, and in later versions.
 const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
-/// Ends each line that the setup adds.
+/// The marker at the end of each line that the setup adds.
 const ADDED: &str = " # added by imirror";
 
-/// Starts a line that the setup replaces.
+/// The prefix that comments out a line that the setup replaces.
 const DISABLED: &str = "#imirror# ";
 
-/// The content of a file that the setup creates, before the key is added.
+/// The content of a config.toml that the setup creates, before `config_path` is added.
 const NEW_FILE: &str = "# This file did not exist. # added by imirror\n";
 
 pub(super) struct Containerd;
@@ -121,7 +121,8 @@ fn config_paths(settings: &Value) -> impl Iterator<Item = &str> {
     registry_tables(settings).filter_map(|table| table["config_path"].as_str()).filter(|path| !path.is_empty())
 }
 
-/// Returns the `config_path` that the file or its imports set. Fails if they have settings that rule out that key.
+/// Returns the `config_path` that config.toml or its imports set. Fails if they have settings that conflict with
+/// `config_path`.
 fn read_hosts_directory(machine: &Machine, path: &str, text: &str) -> Result<Option<String>> {
     let main = parse_toml(path, text)?;
     let is_cri_disabled = strings(&main["disabled_plugins"]).any(|name| name == "cri" || PLUGINS.contains(&name));
@@ -208,7 +209,7 @@ fn without_own_lines(machine: &Machine, text: Option<String>) -> Option<String> 
     let lines = text.strip_prefix(NEW_FILE).unwrap_or(&text).split('\n');
     let is_setting = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
     let mut kept: Vec<&str> = Vec::new();
-    // Going backwards, the settings after a line are known when the line is reached.
+    // Iterate backwards, so that the settings after a line are known when the line is reached.
     let mut next_setting: Option<&str> = None;
     for line in lines.rev() {
         let line = match line.trim_end_matches('\r').strip_suffix(ADDED) {
@@ -227,7 +228,8 @@ fn without_own_lines(machine: &Machine, text: Option<String>) -> Option<String> 
     Some(kept.join("\n")).filter(|text| !is_created || !text.is_empty())
 }
 
-/// Gives markers to the lines that the Python setup added. It appended a table, or replaced an empty value.
+/// Adds markers to the lines that the earlier, Python-based setup wrote. That setup appended a table, or replaced an
+/// empty value.
 fn mark_lines_of_earlier_release(text: &str) -> String {
     let key = format!("  config_path = \"{HOSTS_DIRECTORY}\"");
     for header in PLUGINS.map(|plugin| format!("[plugins.\"{plugin}\".registry]")) {

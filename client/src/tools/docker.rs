@@ -66,7 +66,7 @@ impl Tool for Docker {
         let registries = select_registries(self.name(), &restrictions, &mut plan);
         write_hosts_files(HOSTS_DIRECTORY, &registries, &mut plan);
         if registries.contains(&DOCKER_HUB) {
-            // An entry that is already there stays in its place, however the file has been reformatted since.
+            // An existing mirror entry stays in its place, even if the file has been reformatted since.
             let current = machine.read(path)?.filter(|current| Some(current) != original.as_ref());
             plan.edit(path, current.unwrap_or_else(|| with_mirror(original.as_deref())));
         }
@@ -86,7 +86,7 @@ impl Tool for Docker {
         Ok(edits)
     }
 
-    /// Versions before 23 cannot check their configuration without starting.
+    /// Lets dockerd check its configuration. Versions before 23 cannot do that without starting.
     fn validate(&self, machine: &Machine) -> Result<()> {
         let program = machine.find_program("dockerd").context("dockerd is not installed")?;
         let service = read_service(machine)?;
@@ -142,7 +142,7 @@ fn created_file() -> String {
     format!("{{\n  {}\n}}\n", mirror_property())
 }
 
-/// Adds the mirror as the first property, with the indentation of the next one. `text` is a JSON object, or blank.
+/// Adds `registry-mirrors` as the first property, indented like the next property. `text` is a JSON object, or blank.
 fn with_mirror(text: Option<&str>) -> String {
     let property = mirror_property();
     let Some(text) = text else { return created_file() };
@@ -178,7 +178,7 @@ fn without_mirror(path: &str, text: Option<String>) -> Result<Option<String>> {
     Ok(Some(root.to_string()))
 }
 
-/// Removes the property if it is still the first one and has its original form.
+/// Removes `registry-mirrors` if it is still the first property and has its original form.
 fn strip_unchanged_property(text: &str) -> Option<String> {
     let property = mirror_property();
     if let Some(blank) = text.strip_prefix(&format!("{{ {property} }}")) {

@@ -8,7 +8,7 @@ use super::machine::Machine;
 const MACHINE_ENVIRONMENT: &str = "/etc/environment";
 const SUSE_PROXY_SETTINGS: &str = "/etc/sysconfig/proxy";
 
-/// The places where a proxy is usually added.
+/// The paths in which administrators usually set proxy variables.
 pub(super) const WATCHED_PATHS: [&str; 2] = [MACHINE_ENVIRONMENT, "/etc/profile.d"];
 
 /// Returns the variables that the machine's files set for a user who logs in.

@@ -1,4 +1,4 @@
-//! Programs and the network, behind a trait so that tests can simulate them.
+//! Runs programs and sends HTTP requests, behind a trait so that tests can simulate both.
 
 use std::any::Any;
 use std::net::{Ipv4Addr, TcpStream};
@@ -13,10 +13,10 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::proxy::{TemporaryProxy, fetch_document};
 
-/// Longer than systemd's own timeout for stopping a service, which is 90 seconds.
+/// Timeout for running a program. It is longer than systemd's timeout for stopping a service, which is 90 seconds.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Long enough for the proxy to give up on a silent node and on a silent origin.
+/// Timeout for a request. It is long enough for the local proxy to give up on a silent node and on a silent origin.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,7 +94,7 @@ impl Host for SystemHost {
         let output = output?;
         if !output.status.success() {
             let message = String::from_utf8_lossy(&output.stderr);
-            // Warnings come first, and the reason comes last.
+            // Quote the end of the output, because warnings come first and the reason for the failure comes last.
             let start = message.char_indices().rev().nth(MAX_ERROR_CHARACTERS).map_or(0, |(index, _)| index);
             bail!("{program} failed: {}", message[start..].trim());
         }

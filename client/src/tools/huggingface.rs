@@ -18,7 +18,7 @@ impl Tool for HuggingFace {
         "huggingface"
     }
 
-    /// Most users install the client in a virtual environment.
+    /// Always returns true, because most users install the Hugging Face client in a virtual environment.
     fn is_installed(&self, _machine: &Machine) -> bool {
         true
     }

@@ -6,10 +6,10 @@ use super::INSTALL_DIRECTORY;
 use super::machine::Machine;
 use super::plan::Plan;
 
-/// The usual places besides `PATH`.
+/// The directories that are searched in addition to those in `PATH`.
 const DIRECTORY_PATTERNS: [&str; 5] = ["/usr/bin", "/usr/local/bin", "/usr/local/*/bin", "/opt/*/bin", "/opt/*/*/bin"];
 
-/// Root does not change, or take settings from, what a user has installed.
+/// Programs under these directories belong to users, so the setup neither changes them nor takes settings from them.
 const HOME_DIRECTORIES: [&str; 2] = ["/home/", "/root/"];
 
 /// Returns the real paths of all machine-wide installations of a program.

@@ -44,7 +44,7 @@ pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
     let mut kept_texts = String::new();
     for change in journal.changes.iter().rev() {
         machine.remove_temporary_file(&change.path);
-        // A kept file can still name a mirror list, without which OSTree fails.
+        // A file that is not restored can still name a mirror list, and OSTree fails if that list is deleted.
         let is_still_needed = change.before.is_none() && kept_texts.contains(&change.path);
         if machine.content(&change.path).is_ok_and(|current| current == change.after) && !is_still_needed {
             machine.replace(&change.path, change.before.as_ref())?;
@@ -56,7 +56,8 @@ pub(super) fn restore_from_journal(machine: &Machine) -> Result<()> {
         machine.remove_directory_if_empty(directory);
     }
     if units::is_systemd_running(machine) {
-        // The files are what has to be restored. A unit that does not start now may not have run before either.
+        // Only the files must be restored, so errors are ignored. A unit that does not start now may not have run
+        // before either.
         let _ = units::apply_unit_changes(machine, &journal.changes);
     }
     machine.replace(JOURNAL_PATH, None)

@@ -15,10 +15,10 @@ use super::INSTALL_DIRECTORY;
 use super::host::Host;
 use super::remotes::LIST_DIRECTORY;
 
-/// Larger files are not settings, and are not read.
+/// The maximum size of a settings file. Larger files are not read.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// The same limit as the kernel's.
+/// The maximum number of symbolic links that are followed in one path. The kernel has the same limit.
 const MAX_LINKS_IN_PATH: usize = 40;
 
 /// The state of a path that exists.
@@ -174,7 +174,7 @@ impl Machine<'_> {
         let located = self.locate(&resolved);
         match located.metadata() {
             Ok(metadata) if metadata.is_file() => {
-                // Lack of privileges is no reason, because other users than root can do a dry run.
+                // Missing write permission is not an error, because users other than root can do a dry run.
                 let access = rustix::fs::access(&located, Access::WRITE_OK);
                 let is_protected =
                     metadata.permissions().readonly() || matches!(access, Err(Errno::ROFS | Errno::PERM));

@@ -71,7 +71,7 @@ trait Tool {
 
     fn is_installed(&self, machine: &Machine) -> bool;
 
-    /// For a tool that is set up only on request, returns a sentence that explains what the setup costs.
+    /// For a tool that is set up only on request, returns a sentence that explains the drawback of setting it up.
     fn opt_in_cost(&self) -> Option<&'static str> {
         None
     }
@@ -81,7 +81,7 @@ trait Tool {
         self.is_installed(machine)
     }
 
-    /// Decides what to write, from the tool's current settings. It runs no commands, and it returns the same plan
+    /// Decides what to write, from the tool's current settings. This method runs no commands, and returns the same plan
     /// whether or not an earlier plan has been applied.
     ///
     /// # Errors

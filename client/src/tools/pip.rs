@@ -1,4 +1,5 @@
-//! pip. It has no fallback, so its settings are a link that leads nowhere unless the proxy is available.
+//! pip. It has no fallback, so its settings file is a symbolic link whose target exists only while the proxy is
+//! available.
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -10,7 +11,8 @@ use super::{PROXY_ADDRESS, Tool};
 
 const MAIN_CONFIG: &str = "/etc/pip.conf";
 
-/// The possible places for the link. The first has the lower precedence, so that /etc/pip.conf can override it.
+/// The possible paths of the link to pip's settings. The first has the lower precedence, so that /etc/pip.conf can
+/// override it.
 const LINK_PATHS: [&str; 2] = ["/etc/xdg/pip/pip.conf", MAIN_CONFIG];
 
 /// The other files that apply to all users: those of desktop sessions, of the distribution, and of each installation.
@@ -55,7 +57,7 @@ impl Tool for Pip {
             plan.write_while_proxy_runs("pip.conf", &format!("[global]\nindex-url = {}\n", index.proxy_url()));
         match LINK_PATHS.into_iter().find(|path| !machine.is_foreign(path)) {
             Some(path) => plan.link(path, settings),
-            // An earlier release has added the index to the administrator's file, and there it stays.
+            // If an earlier release has added the proxy's index URL to the administrator's file, keep it there.
             None => match machine.read(MAIN_CONFIG)?.filter(|text| text.contains(&index.proxy_url())) {
                 Some(text) => plan.edit(MAIN_CONFIG, text),
                 None => bail!("both {} exist, and one of them has to become a link", LINK_PATHS.join(" and ")),
@@ -122,7 +124,8 @@ fn without_earlier_index(text: &str) -> Option<String> {
         return Some(text.to_owned());
     };
     let removed = lines.remove(index);
-    // The form without spaces came with its own `[global]`, which must stay if keys have been added under it.
+    // `index-url=` without spaces was added with its own `[global]` header. The header must stay if other keys have
+    // been added under it.
     let next = lines[index..].iter().find(|line| line.kind != LineKind::Blank);
     if index == 1 && removed.text.starts_with("index-url=") && next.is_none_or(|line| line.kind == LineKind::Header) {
         lines.remove(0);

@@ -21,7 +21,7 @@ pub(super) struct Edit {
 /// A request that tests the proxy after the setup.
 #[derive(Debug)]
 pub(super) struct Probe {
-    /// What is reported as cached if a node serves the request.
+    /// The name of the content that is reported as cached if a node serves the request.
     pub(super) name: String,
     /// The path on the proxy, with its leading slash.
     pub(super) path: String,

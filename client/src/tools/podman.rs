@@ -1,5 +1,5 @@
-//! podman, buildah, skopeo and CRI-O. A drop-in gives each registry a mirror. It would replace all other settings of
-//! that registry, so a registry that has any is left alone.
+//! podman, buildah, skopeo and CRI-O. A drop-in gives each registry a mirror. The drop-in would replace all other
+//! settings of that registry, so a registry that has other settings is left alone.
 
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -19,7 +19,7 @@ const DROP_IN: &str = "/etc/containers/registries.conf.d/50-imirror.conf";
 
 const SYSTEM_DIRECTORIES: [&str; 3] = ["/etc/containers", "/usr/share/containers", "/etc/crio"];
 
-/// The drop-in also applies to users who have a policy of their own.
+/// The users' own settings, which are read because the drop-in also applies to users who have a policy of their own.
 const USER_DIRECTORIES: [&str; 2] = ["/root/.config/containers", "/home/*/.config/containers"];
 
 /// Parses the text of the file at a path.
@@ -61,8 +61,8 @@ impl Tool for Podman {
         Ok(plan)
     }
 
-    /// `login --get-login` loads the registry settings without creating storage or using the network. It then fails for
-    /// other reasons, because there is no login.
+    /// Checks the registry settings with `login --get-login`, which loads them without creating storage or using the
+    /// network. With valid settings the command still fails, because there is no login.
     fn validate(&self, machine: &Machine) -> Result<()> {
         let Some(program) = machine.find_program("skopeo").or_else(|| machine.find_program("podman")) else {
             return Ok(());

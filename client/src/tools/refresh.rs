@@ -13,8 +13,8 @@ use super::{TOOLS, Tool, units};
 pub(super) fn refresh_tools(machine: &Machine, inventory: &Inventory) -> Vec<anyhow::Error> {
     let tools: Vec<_> = TOOLS.iter().filter(|tool| inventory.is_set_up(tool.name())).collect();
     let mut errors = Vec::new();
-    // Downloads can be slow, so local changes come first. The last pass covers the changes during the downloads,
-    // because systemd does not start a service again while it is running.
+    // Downloads can be slow, so the first pass applies only local changes. The last pass covers settings that changed
+    // during the downloads, because systemd does not start a service again while it is running.
     for mirror_lists in [MirrorLists::Reuse, MirrorLists::Download, MirrorLists::Reuse] {
         errors = tools.iter().filter_map(|tool| refresh_tool(machine, inventory, **tool, mirror_lists).err()).collect();
     }

@@ -31,7 +31,7 @@ impl Restriction {
         Self { scope: scope.to_owned(), reason: reason.into() }
     }
 
-    /// Returns whether the setting applies to any image of `registry`, under any of the registry's names.
+    /// Returns whether this restriction applies to any image of `registry`, under any of the registry's names.
     fn covers(&self, registry: &str) -> bool {
         let scope = self.scope.split_once("://").map_or(self.scope.as_str(), |(_, rest)| rest);
         // containerd writes HOST:PORT as HOST_PORT_ in the names of directories.

@@ -1,7 +1,7 @@
 //! Flatpak and OSTree. The `contenturl` of each remote names a mirror list that starts with the local proxy and
 //! continues with the remote's own servers. Summaries, refs and signatures never use `contenturl`.
 //!
-//! The original value is kept under another key, because Flatpak drops comments when it rewrites its file.
+//! The original `contenturl` is saved under another key, because Flatpak drops comments when it rewrites its file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -109,17 +109,18 @@ impl Tool for Remotes {
         self.watched
     }
 
-    /// A list that a remote refers to must exist. If the remote can no longer be cached, the list omits the proxy.
+    /// Returns the current mirror list for each remote that refers to one, because that file must exist. If a remote
+    /// can no longer be cached, its mirror list omits the local proxy.
     fn refreshed_files(&self, machine: &Machine, mirror_lists: MirrorLists) -> Result<OwnedFiles> {
         let can_use_proxy = check_login_proxies(machine).is_ok();
-        // A list that seems unused is kept, because an editor may have moved its remote's file away for a moment.
+        // Keep a mirror list that seems unused, because an editor may have moved its remote's file away for a moment.
         let mut files = OwnedFiles::new();
         for path in machine.glob(&format!("{LIST_DIRECTORY}/{}-*", self.name)) {
             files.extend(machine.content(&path)?.map(|content| (path, content)));
         }
         for path in machine.glob(self.configs) {
             for remote in parse_remotes(&machine.read_lossy(&path)?) {
-                let Some(list_path) = remote.own_list() else { continue };
+                let Some(list_path) = remote.own_mirror_list() else { continue };
                 let text = match remote.servers(machine, list_path, mirror_lists) {
                     Ok(servers) => remote.list_text(&servers, can_use_proxy && remote.check_cacheable().is_ok()),
                     Err(_) => format!("{}\n", remote.url()),
@@ -155,14 +156,14 @@ impl<'a> Remote<'a> {
         matches!(self.get("xa.disable"), Some("true" | "1"))
     }
 
-    /// Returns the path of imirror's list, if the remote uses one.
-    fn own_list(&self) -> Option<&'a str> {
-        own_list_in(self.get(CONTENT_KEY)?)
+    /// Returns the path of the mirror list that imirror has written, if the remote uses one.
+    fn own_mirror_list(&self) -> Option<&'a str> {
+        own_mirror_list_in(self.get(CONTENT_KEY)?)
     }
 
     /// Returns where the content comes from without imirror: a URL, or `mirrorlist=` and a URL.
     fn content_source(&self) -> &'a str {
-        self.get(if self.own_list().is_some() { SAVED_CONTENT_KEY } else { CONTENT_KEY }).unwrap_or(self.url())
+        self.get(if self.own_mirror_list().is_some() { SAVED_CONTENT_KEY } else { CONTENT_KEY }).unwrap_or(self.url())
     }
 
     fn check_cacheable(&self) -> Result<()> {
@@ -208,7 +209,7 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// Records which settings a list was derived from.
+    /// Returns the comment line that records from which of the remote's settings a mirror list was derived.
     fn source_comment(&self) -> String {
         format!("# For {} with content from {}\n", self.url(), self.content_source())
     }
@@ -227,7 +228,7 @@ fn public_urls(list: &str) -> Vec<String> {
     list.lines().map(str::trim).filter(|line| is_public_url(line)).map(str::to_owned).collect()
 }
 
-fn own_list_in(content_url: &str) -> Option<&str> {
+fn own_mirror_list_in(content_url: &str) -> Option<&str> {
     content_url.strip_prefix("mirrorlist=file://").filter(|path| path.starts_with(LIST_DIRECTORY))
 }
 
@@ -235,7 +236,8 @@ fn remote_name<'a>(line: &Line<'a>) -> Option<&'a str> {
     line.section.strip_prefix("remote \"")?.strip_suffix('"')
 }
 
-/// As in GLib, sections with the same name are merged, and the last value of a key counts.
+/// Parses the remotes in a file. As in GLib, sections with the same name are merged, and the last value of a key
+/// counts.
 fn parse_remotes(text: &str) -> Vec<Remote<'_>> {
     let mut remotes: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for line in parse_ini(text, &['=']) {
@@ -246,8 +248,8 @@ fn parse_remotes(text: &str) -> Vec<Remote<'_>> {
     remotes.into_iter().map(|(name, keys)| Remote { name, keys }).collect()
 }
 
-/// Makes the remotes in `lists` use the given list files, and restores the `contenturl` of all other remotes. A remote
-/// that is already in the wanted state is not touched.
+/// Returns `text` with the remotes in `lists` pointing at the given mirror lists, and with the `contenturl` of all
+/// other remotes restored. A remote that is already in the wanted state is not touched.
 fn with_lists(text: &str, lists: &BTreeMap<&str, String>) -> String {
     let remotes = parse_remotes(text);
     let mut added = BTreeSet::new();
@@ -257,12 +259,12 @@ fn with_lists(text: &str, lists: &BTreeMap<&str, String>) -> String {
             edited += line.text;
             continue;
         };
-        let (current, wanted) = (remote.own_list(), lists.get(remote.name).map(String::as_str));
+        let (current, wanted) = (remote.own_mirror_list(), lists.get(remote.name).map(String::as_str));
         match line.entry() {
-            // If the administrator has replaced imirror's value, the saved one is obsolete.
+            // If the administrator has replaced imirror's `contenturl`, the saved original is obsolete.
             Some((SAVED_CONTENT_KEY, _)) if current.is_none() => {}
             _ if current == wanted && current.is_some() => edited += line.text,
-            Some((CONTENT_KEY, value)) if own_list_in(value).is_some() => {}
+            Some((CONTENT_KEY, value)) if own_mirror_list_in(value).is_some() => {}
             Some((CONTENT_KEY, _)) if wanted.is_some() => {
                 edited += &line.text.replacen(CONTENT_KEY, SAVED_CONTENT_KEY, 1)
             }

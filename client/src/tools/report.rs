@@ -12,9 +12,9 @@ pub(super) enum Kind {
     Changed,
     /// The name of a systemd unit that did not exist before.
     Unit,
-    /// Something that a node has just served through the proxy.
+    /// The name of content that a node has just served through the proxy.
     Cached,
-    /// `SUBJECT: REASON` for something that bypasses the cache.
+    /// `SUBJECT: REASON` for content that bypasses the cache.
     Skipped,
     /// Why the tool as a whole is not set up.
     Refused,

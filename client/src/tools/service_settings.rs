@@ -11,7 +11,7 @@ use super::formats::shell::{
 };
 use super::machine::{Machine, split_path};
 
-/// In order of precedence.
+/// The directories in which systemd looks for units, in order of precedence.
 const UNIT_DIRECTORIES: [&str; 5] = [
     "/etc/systemd/system",
     "/run/systemd/system",

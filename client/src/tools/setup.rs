@@ -15,7 +15,7 @@ use super::{TOOLS, Tool, units};
 pub(super) struct Run<'a> {
     pub(super) machine: &'a Machine<'a>,
     pub(super) inventory: &'a Inventory,
-    /// The tools that were named with `--family`. If it is empty, the default tools are meant.
+    /// The tools that were named with `--family`. If there are none, the run covers the default tools.
     pub(super) named: &'a [String],
     pub(super) is_dry_run: bool,
 }
@@ -27,7 +27,7 @@ impl Run<'_> {
     pub(super) fn set_up(&self) -> Result<(Report, ChangeSet)> {
         self.recover_from_crash()?;
         let mut report = Report::default();
-        // All tools share the proxy, so all of them move from the Python proxy at once.
+        // All tools share the local proxy, so all of them migrate from the Python proxy of earlier releases at once.
         let is_migration = self.machine.exists(units::PYTHON_PROXY);
         let mut plans = Vec::new();
         for &tool in TOOLS {
@@ -136,7 +136,7 @@ impl Run<'_> {
         }
     }
 
-    /// Every failure that is returned names one of the targets.
+    /// Applies the changes, tests the tools, and returns those that have failed. Each failure names one of `targets`.
     fn apply_and_verify(&self, targets: &[Target], set: &ChangeSet, results: &mut Report) -> Result<Failures> {
         let machine = self.machine;
         let blame = |is_affected: &dyn Fn(&Target) -> bool, error: anyhow::Error| -> Result<Failures> {

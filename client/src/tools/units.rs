@@ -21,7 +21,7 @@ const REFRESH_TIMER: &str = "imirror-refresh.timer";
 pub(super) const PYTHON_PROXY: &str = "/usr/local/lib/imirror/nearest.py";
 const PYTHON_SERVICE: &str = "imirror-nearest.service";
 
-/// Holds the settings of tools that fail without the proxy.
+/// The directory for the settings of tools that fail without the proxy.
 pub(super) const STORED_SETTINGS: &str = "/usr/local/lib/imirror/settings";
 
 /// A link to [`STORED_SETTINGS`] that exists only while systemd holds the proxy's port.
@@ -30,7 +30,7 @@ pub(super) const ACTIVE_SETTINGS: &str = "/run/imirror-settings";
 const LOGIN_PROFILE: &str = "/etc/profile.d/imirror.sh";
 
 /// The first version of systemd that supports `FlushPending=`.
-const FLUSH_PENDING_VERSION: u32 = 247;
+const MIN_SYSTEMD_VERSION_FOR_FLUSH_PENDING: u32 = 247;
 
 /// Returns whether `path` is one of the [`shared_files`], or a part of the Python proxy.
 pub(super) fn is_shared_file(path: &str) -> bool {
@@ -45,7 +45,7 @@ pub(super) fn unit_name(path: &str) -> Option<&str> {
 
 /// Returns the shared files that a tool with these files of its own needs.
 pub(super) fn shared_files(machine: &Machine, own_paths: &[&str], extra_addresses: &[&str]) -> OwnedFiles {
-    let can_flush = systemd_version(machine).is_some_and(|version| version >= FLUSH_PENDING_VERSION);
+    let can_flush = systemd_version(machine).is_some_and(|version| version >= MIN_SYSTEMD_VERSION_FOR_FLUSH_PENDING);
     let mut units = vec![
         (PROXY_SOCKET, proxy_socket(extra_addresses, can_flush), Some("sockets.target")),
         (PROXY_SERVICE, proxy_service(can_flush), None),
@@ -73,8 +73,9 @@ pub(super) fn shared_files(machine: &Machine, own_paths: &[&str], extra_addresse
     files
 }
 
-/// If the proxy cannot start, `FlushPending` closes the waiting connections, so that tools fall back at once and
-/// systemd can keep the port. Older versions would restart the proxy in a loop, so they keep their rate limits.
+/// Returns the text of the proxy's socket unit. If the proxy cannot start, `FlushPending` closes the waiting
+/// connections, so that tools fall back at once and systemd can keep the port. Older versions of systemd would restart
+/// the proxy in a loop, so they keep their rate limits.
 fn proxy_socket(extra_addresses: &[&str], can_flush: bool) -> String {
     let addresses = [PROXY_ADDRESS].iter().chain(extra_addresses);
     let listen: String = addresses.map(|address| format!("ListenStream={address}\n")).collect();
@@ -167,7 +168,7 @@ fn refresh_timer() -> String {
         .to_owned()
 }
 
-/// The `if` keeps zsh from reporting a pattern that matches nothing.
+/// Returns the script that login shells source. Its `if` keeps zsh from reporting a pattern that matches nothing.
 fn login_profile() -> String {
     format!(
         "\
@@ -184,7 +185,7 @@ pub(super) fn is_systemd_installed(machine: &Machine) -> bool {
     ["/run/systemd/system", "/usr/lib/systemd/systemd", "/lib/systemd/systemd"].iter().any(|path| machine.exists(path))
 }
 
-/// Reads the version from the name of systemd's library, which also works for an image.
+/// Reads systemd's version from the file name of its library, which also works for an image under `--root`.
 fn systemd_version(machine: &Machine) -> Option<u32> {
     let libraries = ["/usr/lib*", "/usr/lib/*", "/lib"]
         .iter()

@@ -21,7 +21,7 @@ impl Tool for Uv {
         "uv"
     }
 
-    /// Most users install uv in their home directories.
+    /// Always returns true, because most users install uv in their home directories.
     fn is_installed(&self, _machine: &Machine) -> bool {
         true
     }

@@ -23,7 +23,7 @@ impl<'a> ProxyUnderTest<'a> {
     }
 
     /// Starts a proxy on a free port, for a machine on which systemd cannot start services. Fails if another program
-    /// has the proxy's real port, because the tools would trust that program.
+    /// listens on the proxy's usual port, because the tools would trust that program.
     pub(super) fn temporary(machine: &'a Machine<'a>, changes: &[Change]) -> Result<Self> {
         let replaces_python_proxy = changes.iter().any(|change| change.path == units::PYTHON_PROXY);
         // A chroot shares its network with the host, which may run a proxy of its own.

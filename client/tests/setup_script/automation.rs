@@ -49,7 +49,7 @@ fn check_and_json_report_exactly_what_a_run_changes() {
 }
 
 #[test]
-fn family_whose_test_fails_is_no_change_in_later_runs() {
+fn family_whose_test_fails_is_not_reported_as_changed_in_later_runs() {
     let (node, machine) = (NodeWithBinary::working(), apt_machine());
     machine.write("etc/pacman.conf", b"[core]\n");
     let fails = "\ntest_family() { family=$1 is_any_working=yes; [ $1 = apt ] || give_up - 'pacman: broken'; }\n{ main \"$@\"; }\n";
@@ -62,7 +62,7 @@ fn family_whose_test_fails_is_no_change_in_later_runs() {
 }
 
 #[test]
-fn dead_node_does_not_replace_a_working_list() {
+fn dead_node_does_not_replace_a_working_node_list() {
     let (node, (_socket, dead), machine) = (node(), dead_node(), apt_machine());
     assert_eq!(machine.sh(&format!("--node {node}")).0, 0);
     let before = machine.all();

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use super::*;
 
-/// Stands in for the binary. The site's key is `right`.
+/// A script that stands in for the imirror binary. Its site key is the word `right`.
 pub(super) const FAKE_BINARY: &str = r#"#!/bin/sh
 case $* in
   --version) echo 'imirror 1.0' ;;
@@ -30,7 +30,7 @@ pub(super) struct NodeWithBinary {
 }
 
 impl NodeWithBinary {
-    /// The script has the checksum of `expected`, and the node serves `served`.
+    /// Starts a node that serves the binary `served`, with a setup script that has the checksum of `expected`.
     pub(super) fn start(expected: &[u8], served: &[u8]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -154,7 +154,7 @@ fn wrong_site_key_changes_nothing_and_fixed_nodes_remove_the_pin() {
     assert!(!machine.path(SITE).exists() && machine.path(BINARY).exists());
 }
 
-/// The test of a family fails, its files are withdrawn, and then the user presses Ctrl-C.
+/// The test of a package manager fails, its files are removed, and then the user presses Ctrl-C.
 #[test]
 fn ctrl_c_after_an_upgrade_and_a_failed_test_restores_the_previous_setup() {
     let machine = apt_machine();

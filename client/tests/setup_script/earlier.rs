@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The script as nodes served it when it still edited the package managers' own files.
+/// The setup script of an earlier release, which edited the package managers' own files.
 const RELEASED: &str = include_str!("../../../tests/fixtures/released.sh");
 
 #[test]

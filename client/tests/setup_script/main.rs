@@ -17,10 +17,10 @@ use std::process::{Command, Stdio};
 
 use imirror_client::scripts::setup_script as script;
 
-/// The programs that systems call `sh`.
+/// The shells that distributions install as `sh`.
 const SHELLS: [&[&str]; 3] = [&["dash"], &["bash", "--posix"], &["busybox", "sh"]];
 
-/// Starts a fake node that has the same mirrors for every list, and returns its address.
+/// Starts a fake node that returns the same mirrors for every mirror list, and returns the node's address.
 fn node() -> String {
     const MIRRORS: &str = "http://43.example.org/f/43/x86_64/os/\nhttps://two.example.org/fedora43/\nhttps://evil.example.org/ x\n\
                            ftp://no.example.org/\nhttps://three.example.org/\nhttps://four.example.org/\n";
@@ -126,7 +126,7 @@ impl Machine {
         fs::set_permissions(self.path(&path), fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// As [`Self::sh`], with these programs in place of this machine's.
+    /// Like [`Self::sh`], but puts the fake programs in the machine's `bin` directory first in `PATH`.
     fn with_its_programs(&self, flags: &str) -> (i32, String) {
         let path = format!("PATH={}:/usr/bin:/bin", self.path("bin").display());
         self.run(&["env", &path, "sh"], flags)
@@ -207,7 +207,7 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
         assert!(code == 0 && output.contains("already set up") && machine.all() == after, "{shell:?}: {output}");
         let texts: Vec<_> = after.into_values().collect();
         assert_eq!(*expected.get_or_insert_with(|| texts.clone()), texts, "{shell:?}");
-        // The copy on the client needs no node, and nothing else.
+        // The installed copy of the script can undo the setup on its own, without a node.
         let script = machine.path("usr/local/sbin/imirror-setup");
         let mut undo = Command::new(shell[0]);
         undo.args(&shell[1..]).arg(script).arg("--undo").arg("--root").arg(machine.0.path());
@@ -219,7 +219,7 @@ fn setup_changes_only_its_own_files_and_undo_removes_them_in_every_shell() {
 #[test]
 fn error_during_commit_restores_everything() {
     let machine = odd_machine();
-    // The last file that takes its place.
+    // Make `mv` fail for the last file that the script moves into place.
     let mv = "#!/bin/sh\ncase $* in *usr/local/sbin/imirror-setup) echo 'mv: busy' >&2; exit 1 ;; esac\nexec /bin/mv \"$@\"\n";
     machine.put_program("mv", mv);
     let before = machine.all();
@@ -233,7 +233,7 @@ fn error_during_commit_restores_everything() {
 
 /// The signal arrives just after a step, and again at each step of the rollback.
 #[test]
-fn ctrl_c_after_any_step_leaves_all_or_nothing() {
+fn ctrl_c_after_any_step_leaves_a_complete_setup_or_none() {
     let (node, machine) = (node(), Machine::with(&[("etc/apt/apt.conf.d/x", b"")]));
     let counter = tempfile::NamedTempFile::new().unwrap();
     for step in ["mkdir", "mv", "rm"] {
@@ -260,7 +260,7 @@ fn ctrl_c_after_any_step_leaves_all_or_nothing() {
     }
 }
 
-/// The second run starts when the first has read the list of files, and has yet to write its own.
+/// The second run starts when the first has read the list of installed files, but has not yet written the new list.
 #[test]
 fn two_runs_at_once_wait_for_each_other() {
     let machine = Machine::with(&[("etc/apt/apt.conf.d/x", b""), ("etc/pacman.conf", b"[core]\n")]);
@@ -317,11 +317,12 @@ fn sudo_rule_that_names_the_real_program_keeps_working() {
             "Not cached: pacman: a sudo rule names /bin/pacman and would block the imirror wrapper. Add /usr/local/";
         assert_eq!(output.contains(why), !is_set_up, "{rule}: {output}");
     }
-    // Our program is written even if sudo finds the package manager itself first: it serves everybody else.
+    // The imirror wrapper is written even if sudo finds the real package manager first, because it still serves all
+    // other callers.
     machine.write("etc/sudoers", b"Defaults secure_path=/bin:/usr/local/bin\njoe ALL=/usr/bin/pacman\n");
     let (code, output) = machine.sh(&set_up);
     assert!(code == 0 && ours.exists() && output.contains("pacman when run by sudo: /bin comes before"), "{output}");
-    // An open shell would go on looking for ours.
+    // A shell that is already open would keep looking for the removed wrapper.
     let (code, output) = machine.sh("--undo");
     assert!(
         code == 0
@@ -344,7 +345,7 @@ fn transactional_system_is_left_unchanged() {
         "{output}"
     );
     assert_eq!(machine.all(), before);
-    // In the shell the folder for our programs is another than later.
+    // In a transactional-update shell, the directory for the wrappers differs from that of the running system.
     machine.write("etc/fstab", b"UUID=1 /usr/local btrfs subvol=/@/usr/local 0 0\n");
     let (code, output) = machine.run(&["env", "TRANSACTIONAL_UPDATE=true", "sh"], &format!("--node {}", node()));
     assert!(code == 1 && output.contains("run `mount /usr/local` first"), "{output}");

@@ -44,7 +44,8 @@ fn sources() -> BTreeMap<String, String> {
         .collect()
 }
 
-/// In the table, a `query` shows no secret but may contain one, and a `list` may reach a node only as a mirror list.
+/// In the table of URLs, `query` marks a URL that shows no secret but may contain one, and `list` marks a URL that can
+/// be sent to a node only as the URL of a mirror list.
 #[test]
 fn shell_and_perl_agree_with_the_table_of_private_urls() {
     let shell_code = r#"
@@ -78,8 +79,9 @@ fn captive_portal() -> String {
     address
 }
 
-/// Asserts that the shell programs and the apt transport choose `expected`, with their files in `directory`.
-fn assert_choice(directory: &Path, expected: &str, case: &str) {
+/// Asserts that the shell hooks and the apt transport choose the node `expected` when they read their settings from
+/// `directory`.
+fn assert_chosen_node(directory: &Path, expected: &str, case: &str) {
     const URL: &str = "https://me:secret@example.org:8443/debian/x?y";
     let here = directory.display().to_string();
     let shell_code = format!("{}HERE={here}; find_node '{URL}'; echo \"$node\"", program("client.sh"));
@@ -103,10 +105,10 @@ fn client_program_chooses_the_node_and_the_fixed_list_is_its_fallback() {
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
     };
     install("echo chosen.example.org:3142");
-    assert_choice(directory.path(), &listed, "the site is not pinned");
+    assert_chosen_node(directory.path(), &listed, "the site is not pinned");
 
     fs::write(directory.path().join("site"), "").unwrap();
-    assert_choice(directory.path(), "chosen.example.org:3142", "the site is pinned");
+    assert_chosen_node(directory.path(), "chosen.example.org:3142", "the site is pinned");
     let once = "client choose --server https://example.org:8443\n";
     assert_eq!(fs::read_to_string(&calls).unwrap(), once.repeat(SHELLS.len() + 1));
     for (code, expected) in [
@@ -119,10 +121,10 @@ fn client_program_chooses_the_node_and_the_fixed_list_is_its_fallback() {
         ("kill -KILL $$", &listed),
     ] {
         install(code);
-        assert_choice(directory.path(), expected, code);
+        assert_chosen_node(directory.path(), expected, code);
     }
     fs::remove_file(&binary).unwrap();
-    assert_choice(directory.path(), &listed, "the binary is missing");
+    assert_chosen_node(directory.path(), &listed, "the binary is missing");
 }
 
 #[test]
@@ -184,7 +186,7 @@ fn installed_programs_pass_their_linters() {
     }
 }
 
-/// All parts share one namespace, in which a second definition would silently replace the first.
+/// All parts of the setup script share one namespace, in which a second definition would silently replace the first.
 #[test]
 fn no_shell_function_is_defined_twice() {
     let (before, rest) = setup_script().split_once("\nprogram() {").unwrap();

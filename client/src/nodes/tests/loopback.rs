@@ -79,7 +79,7 @@ fn huge_response_is_abandoned() {
 }
 
 #[test]
-fn fixed_list_is_used_only_if_there_is_no_pin() {
+fn fixed_node_list_is_used_only_if_no_site_is_pinned() {
     let node = serve(|_, _| "function FindProxyForURL".into());
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("nodes"), format!("{node}\n")).unwrap();

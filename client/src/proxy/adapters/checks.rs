@@ -1,6 +1,7 @@
 //! Requests with which the setup and administrators check the proxy.
 //!
-//! `/-/health` identifies the proxy. `/-/check/PATH` reports whether the node serves `/PATH`, without passing it on.
+//! `/-/health` identifies the proxy. `/-/check/PATH` reports whether the node serves `/PATH`, without forwarding the
+//! content.
 
 use std::sync::Arc;
 

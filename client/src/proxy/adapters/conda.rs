@@ -1,5 +1,5 @@
-//! Public conda channels, under `/conda/HOST/CHANNEL/`. A request for a package has no digest, so the adapter looks it
-//! up in the channel's index: in the shard for the package's name (CEP 16), or else in the whole `repodata.json`.
+//! Public conda channels, under `/conda/HOST/CHANNEL/`. A request for a package has no digest, so the adapter finds the
+//! digest in the channel's index: in the shard for the package's name (CEP 16), or else in the whole `repodata.json`.
 //!
 //! Every other request is redirected to the channel.
 
@@ -35,13 +35,14 @@ pub(super) const ADAPTER: Adapter = Adapter {
 const MAX_PACKED_BYTES: usize = 32 * 1024 * 1024;
 const MAX_UNPACKED_BYTES: u64 = 256 * 1024 * 1024;
 
-/// How long an index is reused, which covers one installation. A package that it lacks makes it load again at once.
+/// How long a channel's index is reused, which is long enough for one installation. A request for a package that is not
+/// in the index reloads the index at once.
 const INDEX_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Two channels, each with the directories for this platform and for `noarch`.
+/// The number of indexes kept in memory: those of two channels, each for this platform and for `noarch`.
 const MAX_INDEXES: usize = 4;
 
-/// The recently loaded indexes. The lock is held while one loads, so that parallel downloads share it.
+/// The recently loaded indexes. The lock is held while an index loads, so that parallel downloads load it only once.
 static INDEXES: Mutex<VecDeque<Arc<LoadedIndex>>> = Mutex::const_new(VecDeque::new());
 
 struct LoadedIndex {
@@ -58,7 +59,7 @@ enum Index {
 #[derive(Deserialize)]
 struct ShardIndex {
     info: ShardInfo,
-    /// The digest of each package name's shard, after which the shard is named.
+    /// The digest of the shard for each package name. The digest is also the shard's file name.
     shards: HashMap<Box<str>, Sha256>,
 }
 

@@ -29,7 +29,7 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
         return response::empty(StatusCode::NOT_FOUND);
     };
     let served = async {
-        // The database has no record of a private module, so its name never reaches a node.
+        // The checksum database has no record of a private module, so the module's name never reaches a node.
         let record = fetch_small_file(&proxy, &lookup, MAX_LOOKUP_BYTES).await?;
         let digest = archive_digest(&String::from_utf8_lossy(&record));
         let digest = digest.ok_or_else(|| Failure::declined("the checksum database lists no h1 digest"))?;
@@ -46,7 +46,8 @@ fn parse_archive_path(path: &str) -> Option<(Url, Url)> {
     Url::parse(&format!("https://{archive}")).ok().zip(lookup.ok())
 }
 
-/// Finds the line `MODULE VERSION h1:BASE64`. A second line, whose version ends in `/go.mod`, is about that file alone.
+/// Returns the digest in the line `MODULE VERSION h1:BASE64`. The other line, whose version ends in `/go.mod`, covers
+/// only the file `go.mod`.
 fn archive_digest(record: &str) -> Option<Digest> {
     let mut lines = record.lines().filter_map(|line| line.split_once(" h1:"));
     let (_, digest) = lines.find(|(name, _)| !name.ends_with("/go.mod"))?;

@@ -1,8 +1,9 @@
 //! The Hugging Face Hub. Its client drops the token at a redirect to another host, so every request is relayed.
 //!
-//! The Hub answers a request for a large file with a redirect that states the file's digest. If it also does so without
-//! the token, the file is public, and the client is sent to `/-/file/SHA256/SIZE/REPOSITORY/resolve/COMMIT/FILE`
-//! instead. That path fixes the content, so a branch that moves during the download does no harm.
+//! The Hub responds to a request for a large file with a redirect that states the file's digest. If the Hub also does
+//! so without the token, the file is public, and the client is sent to
+//! `/-/file/SHA256/SIZE/REPOSITORY/resolve/COMMIT/FILE` instead. That path identifies the exact content, so a branch
+//! that moves during the download does no harm.
 
 use std::sync::Arc;
 
@@ -98,8 +99,9 @@ async fn is_public(proxy: &Proxy, file: &LargeFile, url: &Url, headers: &HeaderM
     anonymous.is_ok_and(|response| LargeFile::from_response(&response).as_ref() == Some(file))
 }
 
-/// Returns false for versions of `huggingface_hub` that append the whole file to a partial one if a range request gets
-/// 200. They could not recover from a download that the proxy has aborted.
+/// Returns whether the client restarts a download when its range request gets status 200. Some versions of
+/// `huggingface_hub` append the whole file to the partial one instead, so they could not recover from a download that
+/// the proxy has aborted.
 fn restarts_after_200(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     let Some((_, version)) = agent.split_once("hf_hub/") else { return true };
@@ -107,7 +109,8 @@ fn restarts_after_200(headers: &HeaderMap) -> bool {
     version >= vec![1, 5] || (vec![0, 36, 2]..vec![1]).contains(&version)
 }
 
-/// Rewrites the Hub's links to itself, such as that to a listing's next page, so that the client keeps its token.
+/// Rewrites links to the Hub, such as the link to a listing's next page, to point at the proxy, so that the client
+/// keeps its token.
 fn point_links_at(headers: &mut HeaderMap, hub: &str, local: &str) {
     for (name, value) in headers.iter_mut() {
         let rewritten = match value.to_str() {
@@ -121,8 +124,9 @@ fn point_links_at(headers: &mut HeaderMap, hub: &str, local: &str) {
     }
 }
 
-/// With a Xet hash from the listing, the client would download the file without requesting it here. A file that is not
-/// cached still uses Xet, because the response to its HEAD request keeps the hash.
+/// Returns a repository's listing with Xet hashes removed. With such a hash, the client would download the file without
+/// requesting it from the proxy. A file that is not cached still uses Xet, because the response to its HEAD request
+/// keeps the hash.
 async fn listing_without_xet_hashes(proxy: &Proxy, upstream: UpstreamResponse) -> Result<Response, Failure> {
     let UpstreamResponse { mut headers, body, .. } = upstream;
     let mut listing = body.read_to_end(MAX_LISTING_BYTES, &proxy.memory).await?;

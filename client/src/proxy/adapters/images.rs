@@ -46,7 +46,7 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 
 /// Resolves a tag with HEAD, which Docker Hub does not count as a pull, and serves that manifest.
 async fn tagged_manifest(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
-    // podman stays with the mirror that served the first manifest, and without a node the proxy has nothing to offer.
+    // Decline if no node is available, because podman stays with the mirror that served the first manifest.
     proxy.nodes.get(Some(url)).await.map_err(Failure::declined)?;
     let mut headers = forwarded_headers(request.headers());
     headers.entry(ACCEPT).or_insert(HeaderValue::from_static(MANIFEST_MEDIA_TYPES));

@@ -22,7 +22,7 @@ use super::failure::Failure;
 use super::response::{self, Response};
 use super::{Proxy, Request};
 
-/// The first adapter that claims a request handles it.
+/// All adapters. A request goes to the first adapter whose `claims` function returns true.
 const ADAPTERS: &[Adapter] = &[
     checks::ADAPTER,
     conda::ADAPTER,
@@ -69,8 +69,9 @@ pub(super) async fn handle(proxy: Arc<Proxy>, port: Port, request: Request) -> R
     }
 }
 
-/// Delivers `content`. If there is none or its delivery fails, redirects the tool to the origin's `url`, unless the tool
-/// is resuming a download: the start that it already has may be forged, and the origin would let it keep that.
+/// Delivers `content`. If there is none or its delivery fails, redirects the tool to the origin's `url`, unless the
+/// tool is resuming a download: the bytes that the tool already has may be forged, and it would keep them if it resumed
+/// from the origin.
 async fn deliver_or_redirect(
     proxy: &Arc<Proxy>,
     request: &Request,

@@ -81,7 +81,7 @@ fn warm_up(proxy: &Arc<Proxy>, url: &Url, headers: HeaderMap) {
                 body.discard().await;
             }
         };
-        // The result is of no interest, and the response to HEAD leaves the connection ready for reuse.
+        // The results are ignored. After the response to HEAD, the connection is ready for reuse.
         let _ = tokio::join!(node, proxy.http.fetch(Method::HEAD, &url, headers.clone()));
         drop(permit);
     });

@@ -1,5 +1,5 @@
-//! Python indexes, for pip and uv. Index pages come from the index itself, because they state which digests are right.
-//! Their links are rewritten to the proxy, which delivers the files by digest.
+//! Python indexes, for pip and uv. Index pages come from the index itself, because they are the trusted source of the
+//! digests. Their links are rewritten to the proxy, which delivers the files by digest.
 //!
 //! These tools have no fallback. If the proxy cannot serve a request, it redirects the tool to the origin.
 
@@ -50,7 +50,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
 }
 
 async fn serve_file(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<Response, Failure> {
-    // A lock file names a wheel without its page having been requested, so the digest in the path comes first.
+    // With a lock file, a tool requests a wheel without its index page, so the digest in the wheel's path is tried
+    // first.
     let digest = digest_in_path(url).or_else(|| proxy.digests.get(url));
     let digest = digest.ok_or_else(|| Failure::declined("the digest of this file is unknown"))?;
     let has_digest_directories = python_file_digest(&split_path(url).0).is_some();
@@ -118,7 +119,8 @@ async fn fetch_page(proxy: &Arc<Proxy>, url: &Url, mut headers: HeaderMap) -> Re
     Ok(page)
 }
 
-/// Leads a link to the proxy if its file can be verified, and remembers the digests for the requests that follow.
+/// Returns whether a link should point at the proxy, which it does if the linked file can be verified. Remembers the
+/// file's digests for the requests that follow.
 fn route_link(proxy: &Proxy, file: &LinkedFile) -> LinkRoute {
     if file.digest.is_none() || !file.url.is_https() || file.url.query().is_some() {
         return LinkRoute::Direct;

@@ -36,7 +36,7 @@ impl ResponseBody {
         body
     }
 
-    /// Sets how long the server can be silent.
+    /// Sets the timeout for receiving each piece of the body.
     pub(in crate::proxy) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }

@@ -43,7 +43,7 @@ const ORIGIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const TUNNEL_DELAY: Duration = Duration::from_secs(2);
 
 /// For this long after a tunnel was needed, tunnels are tried without the delay.
-const TUNNEL_PREFERENCE: Duration = Duration::from_secs(60);
+const TUNNEL_PREFERENCE_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long sent data can remain unacknowledged before a connection is considered dead.
 const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,7 +59,7 @@ pub(in crate::proxy) struct Connector {
     nodes: Arc<NodeChoice>,
     tunnel_needed_at: Mutex<Option<Instant>>,
     fixed_tls: Option<Arc<ClientConfig>>,
-    /// The configuration for the machine's trust store, which is loaded on first use.
+    /// The TLS configuration for the machine's trust store, which is loaded on first use.
     machine_tls: tokio::sync::Mutex<Option<Arc<ClientConfig>>>,
 }
 
@@ -77,7 +77,7 @@ impl Connector {
         Self { tcp, upstream_proxies, nodes, tunnel_needed_at, fixed_tls, machine_tls }
     }
 
-    /// Connects to the server of `url`, which is an origin if it uses HTTPS, and on the LAN otherwise.
+    /// Connects to the server of `url`. An HTTPS URL names an origin, and an HTTP URL names a server on the LAN.
     pub(super) async fn connect(&self, url: &Url) -> Result<SendRequest<Body>, Failure> {
         let connect = async {
             let server: Uri = format!("{}://{}/", url.scheme(), url.authority()).parse()?;
@@ -111,7 +111,7 @@ impl Connector {
             };
             return Ok(self.tunnel_through_proxy(&proxy, origin).await.map_err(context)?);
         }
-        let prefers_tunnel = self.tunnel_needed_at.lock().is_some_and(|time| time.elapsed() < TUNNEL_PREFERENCE);
+        let prefers_tunnel = self.tunnel_needed_at.lock().is_some_and(|time| time.elapsed() < TUNNEL_PREFERENCE_PERIOD);
         let mut direct = pin!(self.connect_directly(origin));
         let tunnel = async {
             let node = self.nodes.get(None).await?;
@@ -163,7 +163,7 @@ async fn start_http(
 ) -> Result<SendRequest<Body>, ConnectError> {
     let handshake = http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(stream));
     let (sender, connection) = handshake.await?;
-    // The request that is using the connection gets its errors.
+    // The connection's errors are reported to the request that is using it, so they are ignored here.
     spawn(connection.map(drop));
     Ok(sender)
 }

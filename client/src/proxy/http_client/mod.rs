@@ -32,7 +32,7 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 const MAX_IDLE_TIME_WITHOUT_RETRY: Duration = Duration::from_secs(1);
 
-/// The number of steps in which [`with_timeout`] counts.
+/// The number of steps into which [`with_timeout`] divides a timeout.
 const TIMEOUT_STEPS: u32 = 5;
 
 pub(super) struct HttpClient {
@@ -151,8 +151,8 @@ impl HttpClient {
 
 /// Runs `operation`, and fails with `kind` if the server of `url` keeps it waiting for `timeout`.
 ///
-/// The time is counted in steps, and a step during which this process was not running still counts as one. A busy or
-/// suspended machine therefore does not blame the server.
+/// The timeout is counted in steps, and a step counts only once, however long this process was paused during it. A busy
+/// or suspended machine therefore does not cause a timeout.
 pub(super) async fn with_timeout<T>(
     timeout: Duration,
     kind: FailureKind,

@@ -1,4 +1,4 @@
-//! Delivery by digest from nodes that lie, stall and hang up. The content is an image layer.
+//! Tests delivery by digest from nodes that send wrong content, stall or disconnect. The content is an image layer.
 
 use std::time::Duration;
 

@@ -220,7 +220,7 @@ pub(super) fn closed_port() -> (TcpSocket, SocketAddr) {
 pub(super) struct World {
     pub(super) node: MockServer,
     pub(super) origin: MockServer,
-    /// The TLS side of further servers that the proxy trusts.
+    /// The TLS acceptor for additional mock servers. The proxy trusts its certificate.
     pub(super) acceptor: TlsAcceptor,
     tls: Arc<ClientConfig>,
 }

@@ -19,7 +19,7 @@ async fn page_text(world: &World, tool: &Tool) -> String {
 }
 
 #[tokio::test]
-async fn page_states_the_digests_by_which_files_are_delivered() {
+async fn files_are_delivered_by_the_digests_on_their_index_page() {
     let world = World::new().await;
     let (wheel, metadata) = (sha256(b"wheel").hex(), sha256(b"metadata").hex());
     let page = format!(
@@ -48,7 +48,7 @@ async fn page_states_the_digests_by_which_files_are_delivered() {
 }
 
 #[tokio::test]
-async fn locked_file_is_delivered_by_the_digest_in_its_path_unless_its_url_is_private() {
+async fn file_from_a_lock_file_is_delivered_by_the_digest_in_its_path_unless_its_url_is_private() {
     let (world, hex) = (World::new().await, digest_of(Algorithm::Blake2b256, b"wheel").unwrap().hex());
     let path = format!("/packages/{}/{}/{}/a.whl", &hex[..2], &hex[2..4], &hex[4..]);
     let private = format!("/hV7sQ2pLx9KdTz4R{path}");

@@ -1,5 +1,5 @@
 //! Splits INI files into classified lines: GLib key files, pip's configuration and systemd units. Joining the lines
-//! gives the original text, so an edit changes only the lines that it means to.
+//! gives the original text, so an edit leaves all other lines unchanged.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::tools) enum LineKind<'a> {

@@ -45,7 +45,7 @@ pub(in crate::tools) fn join_continued_lines(text: &str) -> String {
     lines.flat_map(|line| line.strip_suffix('\\').map_or([line, "\n"], |start| [start, " "])).collect()
 }
 
-/// Splits a line into words and removes quotes. If a quote is not closed, only spaces count.
+/// Splits a line into words and removes quotes. If a quote is not closed, the line is split at all white space.
 pub(in crate::tools) fn split_words(line: &str) -> Vec<String> {
     shlex::split(line).unwrap_or_else(|| line.split_whitespace().map(str::to_owned).collect())
 }

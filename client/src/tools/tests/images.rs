@@ -50,7 +50,7 @@ fn podman_is_left_alone_if_all_images_must_be_signed_or_its_settings_are_in_doub
 }
 
 #[test]
-fn ban_after_the_setup_takes_effect_with_the_next_refresh() {
+fn registry_ban_after_the_setup_takes_effect_with_the_next_refresh() {
     let machine = TestMachine::with(&[PODMAN, CONTAINERD]);
     machine.set_up(&[]);
     machine.file_list.borrow_mut().push_str("- /etc/containerd/certs.d/docker.io/\n");

@@ -66,7 +66,7 @@ fn huggingface_is_set_up_only_on_request_and_gets_its_own_port() {
 }
 
 #[test]
-fn existing_choice_of_a_server_leaves_the_tool_alone() {
+fn tool_with_a_configured_server_is_left_alone() {
     for (tool, setting, reason) in [
         ("go", (GO_DEFAULTS, "GOPROXY=direct\nGOSUMDB=off\n"), "GOPROXY=direct"),
         ("go", ("/etc/environment", "GOPROXY=https://example.org"), "sets GOPROXY"),

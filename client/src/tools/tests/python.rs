@@ -44,7 +44,7 @@ fn pip_is_left_alone_if_it_has_an_index_a_proxy_or_a_certificate() {
 }
 
 #[test]
-fn pip_steps_aside_for_a_proxy_that_is_added_later() {
+fn pip_stops_using_the_cache_if_a_proxy_is_configured_later() {
     let machine = TestMachine::with(&[PIP, PIP_SOURCE]);
     machine.set_up(&["pip"]);
     machine.write("/etc/pip.conf", "[global]\nproxy = http://example.org");

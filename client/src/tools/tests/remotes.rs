@@ -8,7 +8,7 @@ fn servers(machine: &TestMachine, list: &str) -> Vec<String> {
 }
 
 #[test]
-fn only_public_https_remotes_without_connection_settings_get_a_list() {
+fn only_public_https_remotes_without_connection_settings_get_a_mirror_list() {
     let others = "
 [remote \"file\"]\nurl=file:///srv
 [remote \"off\"]\nurl=https://off.example.org/\nxa.disable=true
@@ -32,7 +32,7 @@ fn only_public_https_remotes_without_connection_settings_get_a_list() {
 }
 
 #[test]
-fn list_follows_the_url_of_its_remote_or_steps_aside() {
+fn mirror_list_follows_the_url_of_its_remote_or_omits_the_proxy() {
     let machine = TestMachine::with(&[(FLATPAK_CONFIG, ONE)]);
     machine.set_up(&[]);
     let config = machine.read(FLATPAK_CONFIG);
