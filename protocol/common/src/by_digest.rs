@@ -1,8 +1,9 @@
 //! The request `GET /by-digest/ALGORITHM:HEX/HOST/PATH`, which means: send the content with this digest, which anybody
 //! can download from `https://HOST/PATH`.
 //!
-//! The URL is only the client's claim, so a node never stores content under it. It uses a *cache URL* instead, which
-//! includes the digest. A request for the claimed URL itself can therefore never be answered with such content.
+//! The URL is only the client's claim, so a node never stores content under that URL. The node uses a *cache URL*
+//! instead, which includes the digest. A request for the claimed URL itself can therefore never be answered with such
+//! content.
 
 use percent_encoding::percent_decode_str;
 
@@ -12,12 +13,12 @@ use crate::url::{BadUrl, Url};
 /// The first segment of the request's path.
 pub const FIRST_SEGMENT: &str = "by-digest";
 
-/// The last directory of a cache URL. It follows the claimed URL, and the digest follows it.
+/// The last directory of a cache URL, between the claimed URL and the digest.
 pub const CACHE_DIRECTORY: &str = "imirror-by-digest";
 
 const ALGORITHMS: [Algorithm; 3] = [Algorithm::Sha256, Algorithm::Sha512, Algorithm::GoModule];
 
-/// A path segment of at least this many hexadecimal digits is a commit or a hash, which means nothing to a reader.
+/// A path segment of at least this many hexadecimal digits is a commit or a hash, and is left out of displayed names.
 const MIN_HASH_DIGITS: usize = 32;
 
 /// A digest, and the URL at which the client claims that the content can be found.
@@ -78,8 +79,8 @@ impl DigestRequest {
         Some(Self { digest: parse_digest(digest)?, url: Url::parse(url).ok().filter(|url| url.query().is_none())? })
     }
 
-    /// Returns a name to show to people: the claimed path without commits and hashes. The client chose it, so it is
-    /// untrusted text.
+    /// Returns a name to show to people: the claimed path without commits and hashes. The client chose the path, so the
+    /// name is untrusted text.
     pub fn label(&self) -> String {
         let is_hash =
             |segment: &str| segment.len() >= MIN_HASH_DIGITS && segment.bytes().all(|b| b.is_ascii_hexdigit());

@@ -2,7 +2,8 @@
 //!
 //! The first line of the body is a [`NodeList`] in JSON. Each further line is a signature of that line: one by the
 //! site's current key, and one by the former key that the client has requested, if the node has that key. The client's
-//! nonce makes the list valid for one run only, so neither side needs a correct clock. Later versions may add fields.
+//! nonce makes the list valid for one run of the client only, so neither side needs a correct clock. Later versions may
+//! add fields.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::site_key::{SigningKey, SiteKey};
 
-/// The path at which nodes serve the list.
+/// The path at which nodes serve the node list.
 pub const PATH: &str = "/-/nodes";
 /// The start of the `User-Agent` header of the client program. Its version follows.
 pub const USER_AGENT_PREFIX: &str = "imirror-client/";
@@ -24,15 +25,15 @@ const MAX_SIGNATURES: usize = 2;
 /// Precedes the signed bytes, so that a signature is not valid for any other purpose.
 const SIGNATURE_CONTEXT: &str = "imirror node list 1\n";
 
-/// The query string of a request for the list.
+/// The query string of a request for the node list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListRequest {
-    /// A random string that the list repeats.
+    /// A random string that the node repeats in the signed list, so that an old list cannot be replayed.
     pub nonce: String,
-    /// The key that the client trusts, unless the client is being set up.
+    /// The site key that the client trusts, or `None` while the client is being set up.
     pub key: Option<SiteKey>,
-    /// The ID of the node that the client used last. A node to which the client changes asks that node which metadata
-    /// the client has.
+    /// The ID of the node that the client used last. If the client changes nodes, the new node asks this one which
+    /// metadata the client has.
     pub last_node: Option<String>,
 }
 
@@ -62,11 +63,11 @@ pub struct ListedNode {
     pub zone: String,
     /// The node's share of its zone's clients, relative to the other nodes' weights.
     pub weight: u32,
-    /// False for a node of an earlier version, which does not serve this list.
+    /// Whether the node serves a signed node list. Nodes of earlier versions do not.
     pub signs: bool,
 }
 
-/// The reason why a response is not a valid list.
+/// The reason why a response is not a valid node list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidList {
     #[error("the response is not a node list")]
@@ -79,7 +80,8 @@ pub enum InvalidList {
     Forged,
 }
 
-/// A list that responds to this request, and is signed by the key that it names. That key can be another site's.
+/// A node list that has the request's nonce, and is signed by the key that the list names. That key can be another
+/// site's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedList {
     pub list: NodeList,

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_private_as_the_shared_examples_state() {
+    fn urls_are_classified_as_in_the_shared_table_of_private_urls() {
         for line in EXAMPLES.lines() {
             let (kind, url) = line.split_once(' ').unwrap();
             assert_eq!(is_private(url), kind != "public", "{line}");

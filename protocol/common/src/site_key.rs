@@ -8,7 +8,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::{Deserialize, Serialize};
 
-/// Distinguishes a site key from a site token, and keeps the text from starting with a dash.
+/// The prefix of a site key's text form. It distinguishes the key from a site token, and keeps the text from starting
+/// with a dash.
 const PREFIX: &str = "imk_";
 
 /// A site's public key, which clients pin. It is not a secret. Its text form is one word of `[A-Za-z0-9_-]`.

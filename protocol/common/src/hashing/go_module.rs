@@ -2,9 +2,10 @@
 //! file in the ZIP archive, sorted by name.
 //!
 //! The archive is read as a stream, in the order of its local headers, whereas Go follows the central directory at its
-//! end. An archive therefore has a digest only if both describe exactly the same files, and nothing else is in it. ZIP64,
-//! archive comments, and uncompressed files of unannounced length are not supported; Go does not write them for modules
-//! of fewer than 65,535 files. The record layouts are those of PKWARE's APPNOTE.TXT, section 4.3.
+//! end. An archive therefore has a digest only if the local headers and the central directory describe exactly the same
+//! files, and the archive contains nothing else. ZIP64, archive comments, and uncompressed files of unannounced length
+//! are not supported; Go does not write them for modules of fewer than 65,535 files. The record layouts are those of
+//! PKWARE's APPNOTE.TXT, section 4.3.
 
 use flate2::{Crc, Decompress, FlushDecompress, Status};
 use ring::digest::{Context, SHA256};
@@ -41,7 +42,7 @@ pub(super) struct GoModuleHasher {
     files: Vec<ArchivedFile>,
     name_bytes: usize,
     unpacked_bytes: u64,
-    /// The number of files that the central directory has confirmed, and the offset at which it starts.
+    /// The number of files that the central directory has confirmed, and the offset at which that directory starts.
     confirmed: usize,
     directory_start: Option<u64>,
 }
@@ -67,11 +68,11 @@ struct ArchivedFile {
     sha256: [u8; 32],
 }
 
-/// The CRC-32, the compressed size and the uncompressed size, which every kind of record has in this order.
+/// The CRC-32, the compressed size and the uncompressed size, which every kind of ZIP record has in this order.
 type FileTotals = [u64; 3];
 
 struct FileDecoder {
-    /// The totals are those of the local header until the content has been read.
+    /// The file being read. Its CRC-32 and sizes are those of the local header until the content has been read.
     file: ArchivedFile,
     inflate: Option<Decompress>,
     compressed_bytes: u64,

@@ -75,7 +75,7 @@ pub fn decompress_page(compressed: &[u8]) -> Result<Vec<u8>, PageError> {
 
 /// Rewrites the page at `base`, which is JSON (PEP 691) or else HTML (PEP 503). `route` is called once for each file.
 ///
-/// A digest that a JSON page lists is also put into the link, because pip 22.3 checks no other.
+/// A digest that a JSON page lists is also put into the link, because pip 22.3 checks only the digest in the link.
 pub fn rewrite_links(
     text: &[u8],
     base: &Url,
@@ -96,7 +96,7 @@ pub fn rewrite_links(
         let Some(url) = parse_location(&base, address.as_bytes()) else { return Ok(()) };
         let fragment = fragment_with_hash(fragment, link.hash.as_deref());
         let link_route = if link.is_base {
-            // The base always leads to the cache, because the rewritten links are relative to it.
+            // The `<base>` URL always points at the cache, because the rewritten links are relative to it.
             base = url.clone();
             LinkRoute::Cache
         } else {

@@ -97,7 +97,7 @@ fn page_beyond_a_limit_is_refused() {
 }
 
 #[test]
-fn private_page_leads_only_its_own_server_to_the_node() {
+fn private_page_routes_only_links_to_its_own_server_through_the_node() {
     let index = Url::parse("https://example.org/simple/a/").unwrap();
     let redirected = Url::parse("https://files.example.org/a/").unwrap();
     for (base, link, expected) in [
@@ -120,7 +120,7 @@ fn private_page_leads_only_its_own_server_to_the_node() {
 
 proptest::proptest! {
     #[test]
-    fn any_text_is_handled(text in "(<a |<base |href=|[\\[\\]{}<>\"'=#:/,]|url|files|\\PC){0,40}") {
+    fn arbitrary_page_does_not_panic(text in "(<a |<base |href=|[\\[\\]{}<>\"'=#:/,]|url|files|\\PC){0,40}") {
         let base = Url::parse("https://index.example.org/simple/a/").unwrap();
         for text in [text.clone(), format!("{{{text}"), format!("{{\"files\": [{{{text}")] {
             rewrite_links(text.as_bytes(), &base, |_| LinkRoute::Cache).unwrap();

@@ -1,4 +1,4 @@
-//! The paths under which a registry serves manifests, blobs and lists.
+//! The paths under which a registry serves manifests, blobs, and lists of tags or referrers.
 
 use crate::digest::Digest;
 

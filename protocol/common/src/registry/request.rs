@@ -46,7 +46,7 @@ impl RegistryRequest {
         } else {
             ""
         };
-        // Only lists have parameters, for paging and filtering.
+        // Only lists of tags or referrers have query parameters, for paging and filtering.
         let is_kept =
             |parameter: &&str| kind == ResourceKind::List && !parameter.is_empty() && !parameter.starts_with("ns=");
         let query = query.split('&').filter(is_kept).collect::<Vec<_>>().join("&");
