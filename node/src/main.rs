@@ -1,4 +1,4 @@
-//! The program; all of it is in the library.
+//! The entry point of the `imirror` binary. All other code is in the library.
 
 use std::process::ExitCode;
 

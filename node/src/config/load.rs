@@ -13,7 +13,7 @@ use super::{Config, Repo, environment, keys, mistakes, units};
 use crate::os::disk;
 
 /// The default `cache_size` is capped at this percentage of the file system.
-const DEFAULT_PERCENT_MAX: u64 = 80;
+const DEFAULT_CACHE_PERCENT_MAX: u64 = 80;
 
 /// The maximum size of a token file, in bytes. A token is much shorter, so a larger file must be the wrong one.
 const TOKEN_FILE_MAX: u64 = 4096;
@@ -131,10 +131,10 @@ fn default_cache_size(written: &mut RawSettings) {
     let Some(space) = Path::new(&dir).ancestors().find_map(|directory| disk::disk_space(directory).ok()) else {
         return;
     };
-    let most = space.total / 100 * DEFAULT_PERCENT_MAX;
+    let most = space.total / 100 * DEFAULT_CACHE_PERCENT_MAX;
     if is_default && units::parse_size(&default).is_some_and(|bytes| bytes > most) {
         let origin =
-            SettingOrigin::Derived(format!("{default}, limited to {DEFAULT_PERCENT_MAX} % of the file system"));
+            SettingOrigin::Derived(format!("{default}, limited to {DEFAULT_CACHE_PERCENT_MAX} % of the file system"));
         written.set("cache_size", RawValue::Text(units::format_size(most >> 20 << 20)), origin);
     }
 }

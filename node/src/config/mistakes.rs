@@ -5,7 +5,8 @@ use std::path::Path;
 use super::Config;
 use super::raw::RawSettings;
 
-/// Endings of the copies that editors and package managers leave behind, and of files that were disabled on purpose.
+/// File name suffixes of the backups that editors and package managers leave behind, and of files that were disabled on
+/// purpose.
 const BACKUP_ENDINGS: [&str; 10] =
     ["~", ".bak", ".orig", ".old", ".swp", ".disabled", ".example", ".rpmnew", ".rpmsave", ".md"];
 

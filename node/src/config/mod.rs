@@ -1,8 +1,8 @@
 //! Defines every configuration key with its help text, default and parser. Values are validated here, so the rest of
 //! the program never sees an invalid one.
 //!
-//! `load` finds the files, variables and flags to read, and `written` collects their raw values. `section` converts the
-//! raw values to the types below, and `keys` looks up keys by name.
+//! `load` finds the files, variables and flags to read, and `raw` collects their raw values. `section` converts the raw
+//! values to the types below, and `keys` looks up keys by name.
 
 mod environment;
 pub mod keys;

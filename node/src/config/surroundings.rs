@@ -21,7 +21,7 @@ pub(super) struct DefaultDirs {
 }
 
 impl ProcessEnvironment {
-    /// Captures the surroundings of this process. Environment variables that are not valid UTF-8 are ignored.
+    /// Captures the environment and user of this process. Environment variables that are not valid UTF-8 are ignored.
     pub fn capture() -> Self {
         let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))

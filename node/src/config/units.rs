@@ -33,7 +33,7 @@ const SIZE_UNITS: [(&str, u64); 14] = [
 ];
 
 /// The smallest non-zero size that is accepted without a unit. With a smaller number, the unit was probably forgotten.
-const UNITLESS_MIN: u64 = 1000;
+const UNITLESS_SIZE_MIN: u64 = 1000;
 
 /// Parses a size such as `50GiB`, `1.5 TB`, `50gb`, `1000000` or `0` into bytes. Letter case is ignored.
 pub fn parse_size(text: &str) -> Option<u64> {
@@ -42,7 +42,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
     let (number, unit) = (&text[..end], text[end..].trim());
     let factor = SIZE_UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit))?.1;
     if let Ok(whole) = number.parse::<u64>() {
-        if unit.is_empty() && (1..UNITLESS_MIN).contains(&whole) {
+        if unit.is_empty() && (1..UNITLESS_SIZE_MIN).contains(&whole) {
             return None;
         }
         return whole.checked_mul(factor);

@@ -69,7 +69,7 @@ impl std::ops::Add<Duration> for Timestamp {
 const POLL_INTERVAL: u64 = 1000;
 
 /// Forward jumps of the wall clock that are shorter than this many milliseconds are ignored.
-const STEP_MIN: u64 = 1000;
+const CLOCK_JUMP_MIN_MILLIS: u64 = 1000;
 
 /// The source of all timestamps in the program. Cloning it is cheap.
 #[derive(Debug, Clone)]
@@ -94,7 +94,7 @@ impl MonotonicState {
         Self { started_at: wall.0.saturating_sub(up).into(), checked_at: up.into() }
     }
 
-    /// Returns the boot time plus the uptime `uptime`.
+    /// Returns the boot time plus the uptime `up`.
     ///
     /// Forward jumps of the wall clock are followed, because a machine without a clock battery boots with a time in the
     /// past and corrects it later. Backward jumps are ignored, so that ages keep increasing.
@@ -104,7 +104,7 @@ impl MonotonicState {
         if is_due && self.checked_at.compare_exchange(checked_at, up, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             let started_at = wall().0.saturating_sub(up);
             let step = started_at.saturating_sub(self.started_at.load(Ordering::Relaxed));
-            if step >= STEP_MIN {
+            if step >= CLOCK_JUMP_MIN_MILLIS {
                 self.started_at.store(started_at, Ordering::Relaxed);
                 tracing::info!("the system clock jumped forward by {} s", step / 1000);
             }
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn http_date_before_subtracts_the_age() {
+    fn earlier_http_date_subtracts_the_age() {
         let said = |age| {
             Timestamp::from_system_time(
                 httpdate::parse_http_date(&HttpDate::earlier_by(Duration::from_secs(age))).unwrap(),

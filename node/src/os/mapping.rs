@@ -38,7 +38,7 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Maps the first `len` bytes of the file, and fails if the file is shorter. An empty mapping has no address.
+    /// Maps the first `len` bytes of the file, and fails if the file is shorter. If `len` is 0, nothing is mapped.
     pub fn new(file: File, len: u64) -> io::Result<Arc<Self>> {
         let len = checked_len(&file, len)?;
         let base = map_file(&file, len)?;
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn range_is_resident_after_read_in() {
+    fn range_is_resident_after_loading_into_the_page_cache() {
         let dir = dir_on_disk();
         let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
         file.as_file().write_all(&vec![1; 3_000_000]).unwrap();

@@ -1,5 +1,5 @@
 //! The interface to the operating system: clocks, randomness, tasks, memory mappings and raw sockets. Other modules
-//! access these only through this one, which has no knowledge of packages.
+//! access these only through this module, which has no knowledge of packages.
 
 pub mod clock;
 pub mod disk;

@@ -12,7 +12,7 @@ pub struct RateLimiter {
     bytes_per_second: Option<u64>,
     /// The number of limiters that share the rate equally.
     sharers: AtomicUsize,
-    /// The time at which the bucket will have refilled by all the bytes taken so far.
+    /// The time at which the bucket will have regained all the bytes that were taken from it so far.
     paid_until: Mutex<Option<Instant>>,
 }
 

@@ -30,7 +30,7 @@ const CHUNK_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The minimum slice size for which corking the socket is worth its two extra system calls.
 const CORKED_MIN: usize = 256 * 1024;
 
-/// The maximum number of mappings in an `MappingQueue`. hyper buffers only a few frames, so older entries are stale.
+/// The maximum number of mappings in a `MappingQueue`. hyper buffers only a few frames, so older entries are stale.
 const MAPPINGS_MAX: usize = 16;
 
 /// Lets a response body tell its connection which mappings the upcoming frames come from. Cloning it is cheap.
@@ -98,6 +98,7 @@ impl SendfileStream {
         Self { stream, outbox: MappingQueue::default(), is_corked: false, unread: Bytes::new() }
     }
 
+    /// Returns the queue in which response bodies register the memory-mapped files to send with `sendfile`.
     pub fn mapping_queue(&self) -> MappingQueue {
         self.outbox.clone()
     }
@@ -213,7 +214,8 @@ impl AsyncWrite for SendfileStream {
         true
     }
 
-    /// hyper flushes only after writing all of its buffers, so the registered mappings are no longer needed.
+    /// Drops the registered mappings. hyper flushes only after writing all of its buffers, so they are no longer
+    /// needed.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.outbox.clear();
         if !self.outbox.0.more.load(Ordering::Relaxed) {
@@ -347,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn outbox_is_bounded_and_drops_sent_mappings() {
+    fn mapping_queue_is_bounded_and_drops_sent_mappings() {
         let outbox = MappingQueue::default();
         let mappings: Vec<_> = (0..MAPPINGS_MAX + 3).map(|_| mapping(10).1).collect();
         mappings.iter().for_each(|m| outbox.register(m));

@@ -18,7 +18,7 @@ where
 {
     let span = tracing::debug_span!("task", name);
     match span.is_disabled() {
-        // Even a disabled span would be entered and exited on every poll, so leave it out.
+        // Do not attach a disabled tracing span, because it would still be entered and exited on every poll.
         true => tokio::spawn(future),
         false => tokio::spawn(future.instrument(span)),
     }

@@ -24,7 +24,7 @@ pub enum PreconditionResult {
 /// Evaluates preconditions in the order of RFC 9110 13.2.2. They apply only if the cached status is 2xx (RFC 9110
 /// 13.2.1).
 ///
-/// A cache is allowed to ignore `If-Match` and `If-Unmodified-Since` (RFC 9111 4.3.2). This one honours them, because a
+/// A cache is allowed to ignore `If-Match` and `If-Unmodified-Since` (RFC 9111 4.3.2). The node honours them, because a
 /// client that resumes a download with `If-Match` and a range could otherwise combine two versions.
 ///
 /// `If-Modified-Since` must equal the cached date exactly. Some clients (apk, `curl -z`) send the time of their last

@@ -40,8 +40,8 @@ impl Hops {
     }
 
     /// Adds this node to `Via` and `CDN-Loop` in an outgoing request. The node's own requests start a new `Via`,
-    /// because a Squid that is both a client and the parent of the node would reject a request with its own name (403).
-    /// `CDN-Loop` is preserved in every request.
+    /// because a Squid that is both a client and the parent of the node would reject a request that has Squid's name in
+    /// `Via` (403). `CDN-Loop` is preserved in every request.
     pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
         append_via(headers, &self.via);
         headers.append(CDN_LOOP, self.cdn.clone());

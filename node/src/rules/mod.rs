@@ -9,7 +9,7 @@
 //! A request uses the modules in this order:
 //!
 //! 1. `hops` rejects forwarding loops.
-//! 2. `asking` builds the upstream request that clients share.
+//! 2. `shared_request` builds the upstream request that clients share.
 //! 3. `variant` determines the cache key.
 //! 4. `decide_reuse` decides whether the cached response can be served.
 //! 5. `storing` decides whether a new response is cached.

@@ -26,8 +26,8 @@ pub struct RequestDirectives {
     pub revalidate: bool,
     /// Whether the client forbids fetching. Squid sends `only-if-cached` when this node is its sibling.
     pub only_if_cached: bool,
-    /// Whether the client already has part of the file (`Range`) or a version of it (conditional headers). A stale copy
-    /// could be mixed with that data or replace it.
+    /// Whether the client already has part of the file (`Range`) or a version of the file (conditional headers). A
+    /// stale copy could be mixed with the client's data or replace it.
     pub has_some: bool,
 }
 

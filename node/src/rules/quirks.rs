@@ -1,4 +1,4 @@
-//! Workarounds for particular servers and distributions. Each comment says which of them needs it.
+//! Workarounds for particular servers and distributions. Each workaround's comment says which of them need it.
 
 use std::time::{Duration, SystemTime};
 

@@ -15,7 +15,7 @@ pub const OVERLAP_BYTES: u64 = 64 * 1024;
 /// A request for the missing part of a file.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The offset of the first requested byte. It is before the missing part if some bytes must be compared.
+    /// The offset of the first requested byte. This offset precedes the missing part if some bytes must be compared.
     pub from: u64,
     pub headers: HeaderMap,
 }

@@ -34,7 +34,7 @@ pub fn carries_credentials(name: &HeaderName) -> bool {
     is_known_credential(name) || ends.iter().any(|end| name.as_str().ends_with(end))
 }
 
-/// Returns whether this is a standard credential header. These are forwarded, and `storable` decides whether the
+/// Returns whether this is a standard credential header. These are forwarded, and `check_storable` decides whether the
 /// response can be shared.
 fn is_known_credential(name: &HeaderName) -> bool {
     name == AUTHORIZATION || name == COOKIE

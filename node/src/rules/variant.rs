@@ -106,8 +106,9 @@ impl Variants {
         KeyHash::of(text.as_bytes())
     }
 
-    /// Adds the response to `request`, which varies by `names`, to the `existing` variants. If it varies by additional
-    /// headers, the record switches to the new `generation` and all existing variants are dropped.
+    /// Adds the response to `request`, which varies by `names`, to the `existing` variants. If the response varies by
+    /// additional headers, the `Variants` record switches to the new `generation` and all existing variants are
+    /// dropped.
     pub fn add(
         existing: Option<Self>,
         url: &Url,
@@ -254,7 +255,7 @@ mod tests {
         // A response that varies by fewer headers, or by none, keeps the existing key.
         let less = Variants::add(Some(before), &url(), &HeaderMap::new(), &[], "2".into());
         assert_eq!((less.key, less.superfluous), (old, vec![]));
-        // If the record is lost, the old variants become unreachable.
+        // If the `Variants` record is lost, the old variants become unreachable.
         let lost = Variants::add(None, &url(), &HeaderMap::new(), &[ACCEPT_ENCODING], "3".into());
         assert_ne!(lost.key, old);
     }

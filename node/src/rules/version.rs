@@ -119,8 +119,8 @@ pub fn conditional_headers(headers: &HeaderMap) -> HeaderMap {
     conditions
 }
 
-/// Returns whether a 304 applies to the cached response (RFC 9111 4.3.4). If it names another version, the caller must
-/// repeat the request without conditions.
+/// Returns whether a 304 applies to the cached response (RFC 9111 4.3.4). If the 304 names another version, the caller
+/// must repeat the request without conditions.
 pub fn validates_stored(stored: &HeaderMap, headers: &HeaderMap) -> bool {
     match (headers.get(ETAG), headers.get(LAST_MODIFIED)) {
         (Some(theirs), _) if theirs.as_bytes().starts_with(b"W/") => {

@@ -8,7 +8,7 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 use super::{ATTRIBUTE_HEADER_LEN, HEADER_LEN, RESPONSE_MAX, split_record};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
-/// The attribute that holds `tcp_info`.
+/// The type of the netlink attribute that holds `tcp_info`.
 const INET_DIAG_INFO: u16 = 2;
 const TCP_ESTABLISHED: u32 = 1;
 
