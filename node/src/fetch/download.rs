@@ -30,12 +30,12 @@ use crate::upstream::{Request, Timeouts, UpstreamResponse};
 /// The number of trailing bytes that are withheld from readers until the expected digest has been verified.
 pub const HELD_BACK_BYTES: u64 = 64 * 1024;
 
-/// A download counts as trickling if it averages fewer bytes per second than this after `TRICKLE_AFTER`.
-const TRICKLE_RATE: u64 = 100;
-const TRICKLE_AFTER: Duration = Duration::from_secs(60);
+/// A download counts as too slow if it averages fewer bytes per second than this after `TOO_SLOW_AFTER`.
+const TOO_SLOW_RATE: u64 = 100;
+const TOO_SLOW_AFTER: Duration = Duration::from_secs(60);
 
-/// With this many downloads in progress, clients get the end of a new one only after it is committed to the cache. This
-/// keeps a client that requests many small files from outrunning the disk.
+/// With this many downloads in progress, clients get the last bytes of a new download only after it is committed to the
+/// cache. This keeps a client that requests many small files from outrunning the disk.
 pub(super) const BUSY_DOWNLOADS: usize = 64;
 
 /// The source of a download: an upstream server, or a peer.
@@ -45,7 +45,7 @@ pub enum DownloadSource {
 }
 
 impl DownloadSource {
-    /// Returns the next bytes, or `None` at a proper end. They are counted in `telemetry`, if it is given.
+    /// Returns the next bytes, or `None` at the end of a complete body. The bytes are counted in `telemetry`, if given.
     pub(super) async fn next_chunk(&mut self, telemetry: Option<&Telemetry>) -> Result<Option<Bytes>, Fault> {
         let (chunk, count): (_, fn(&Telemetry, u64)) = match self {
             Self::Upstream(response) => (response.body.next_chunk().await?, Telemetry::received_from_upstream),
@@ -93,7 +93,7 @@ pub struct NewDownload {
     pub lease: Option<DownloadLease>,
     /// The expected object ID, if a peer has reported one.
     pub object: Option<ObjectId>,
-    /// The key under which the peer has the content. It can be the key of a URL where the plan has that of a digest.
+    /// The key under which the peer has the content. The peer can use the URL's key while `plan` uses the digest's key.
     pub peer_key: Option<KeyHash>,
     pub options: DownloadOptions,
 }
@@ -106,7 +106,8 @@ pub struct DownloadOptions {
     pub headers: HeaderMap,
     /// Whether to cache the content. Content that peers have and that is rarely requested here is only passed through.
     pub keep: bool,
-    /// Whether the download is a replica that no client requested. It falls back to upstream only if a reader joins.
+    /// Whether the download is a replica that no client requested. A replica falls back to upstream only if a reader
+    /// joins.
     pub is_copy: bool,
     /// Whether to withhold the last bytes from readers until the object is committed. This is always the case when a
     /// digest must be verified.
@@ -153,7 +154,7 @@ pub struct Download {
     pub(super) readers: AtomicUsize,
     pub(super) had_readers: AtomicBool,
     /// Whether the download has been so slow that it may never finish.
-    pub(super) trickles: AtomicBool,
+    pub(super) is_too_slow: AtomicBool,
     /// Whether any bytes have been requested from another upstream URL than the first.
     pub(super) has_changed_source: AtomicBool,
     pub(super) side: Mutex<ExtraRangeRequests>,
@@ -236,7 +237,7 @@ impl Download {
             updates: Notify::new(),
             readers: AtomicUsize::new(0),
             had_readers: AtomicBool::new(false),
-            trickles: AtomicBool::new(false),
+            is_too_slow: AtomicBool::new(false),
             has_changed_source: AtomicBool::new(false),
             side: Mutex::default(),
             source: Mutex::new(source.via().into()),
@@ -244,7 +245,7 @@ impl Download {
         })
     }
 
-    /// Returns whether the download has ended because the store could not take it. Its readers still get the content.
+    /// Returns whether the download has ended because the store could not cache it. Its readers still get the content.
     pub fn was_refused_by_store(&self) -> bool {
         self.outcome.get().is_some_and(|outcome| outcome.as_ref().is_err_and(is_store_failure))
     }
@@ -309,14 +310,15 @@ impl Download {
         }
     }
 
-    /// Reports progress to the nodes that wait for this download, and updates `trickles`.
+    /// Reports progress to the nodes that wait for this download, and records whether the download is too slow to
+    /// finish.
     pub(super) fn report_progress(&self) {
         if let Some(lease) = &mut self.cluster.lock().download_lease {
             lease.report_progress();
         }
         let time = self.fetcher.services().clock.now().since(self.started);
-        let trickles = time >= TRICKLE_AFTER && self.partial.present_bytes() < TRICKLE_RATE * time.as_secs();
-        self.trickles.store(trickles, Ordering::Relaxed);
+        let is_too_slow = time >= TOO_SLOW_AFTER && self.partial.present_bytes() < TOO_SLOW_RATE * time.as_secs();
+        self.is_too_slow.store(is_too_slow, Ordering::Relaxed);
     }
 
     /// Returns the offset up to which a reader at `offset` may read: the end of the received bytes, excluding any that
@@ -342,13 +344,14 @@ impl Download {
             _ if self.has_readers() => true,
             // New readers wait for a complete download to be committed, so the commit must not wait for a reader.
             _ if self.is_complete() => true,
-            _ if !self.options.keep || self.trickles.load(Ordering::Relaxed) => false,
+            _ if !self.options.keep || self.is_too_slow.load(Ordering::Relaxed) => false,
             None => false,
             Some(total) => self.plan().class != Class::Other || present >= total / 2,
         }
     }
 
-    /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether it did.
+    /// Discards the bytes received so far, unless a reader may have seen any of them. Returns whether they were
+    /// discarded.
     pub(super) fn restart(&self) -> bool {
         let shown = self.partial.total().is_none_or(|total| total > HELD_BACK_BYTES)
             && self.had_readers.load(Ordering::Relaxed);
@@ -365,7 +368,7 @@ impl Download {
         self.outcome.get()?.as_ref().ok().cloned()
     }
 
-    /// Waits until `look` returns a value. It is called again whenever bytes arrive, readers join or leave, or the
+    /// Waits until `look` returns a value. `look` is called again whenever bytes arrive, readers join or leave, or the
     /// download ends.
     pub(super) async fn wait_until<T>(&self, mut look: impl FnMut() -> Option<T>) -> T {
         loop {
@@ -413,7 +416,7 @@ impl Download {
             on_complete(outcome.as_ref());
         }
         let mut in_progress = self.fetcher.services().downloads.in_progress();
-        // A newer download may have the key by now.
+        // A newer download may have been registered under the same key by now.
         if in_progress.get(&self.key()).is_some_and(|other| Arc::ptr_eq(other, self)) {
             in_progress.remove(&self.key());
         }

@@ -42,12 +42,13 @@ impl Downloads {
 
     /// Returns the running download for `key`, if a new reader may join it.
     pub fn join(&self, key: &KeyHash) -> Option<Arc<Download>> {
-        // Do not join a long body of unknown length, which may never end, or a trickling download, which a new
-        // connection may overtake.
+        // Do not join a long body of unknown length, which may never end, or a download that is so slow that a new
+        // connection may overtake it.
         let endless = |download: &Download| {
             download.partial.total().is_none() && download.partial.present_until(0) > UNKNOWN_LENGTH_MAX
         };
-        let is_worth_it = |download: &&Arc<Download>| !endless(download) && !download.trickles.load(Ordering::Relaxed);
+        let is_worth_it =
+            |download: &&Arc<Download>| !endless(download) && !download.is_too_slow.load(Ordering::Relaxed);
         self.in_progress().get(key).filter(is_worth_it).cloned()
     }
 
@@ -63,7 +64,7 @@ impl Downloads {
 
     /// Returns the key of the digest under which this node is fetching the package whose URL has the key `alias`.
     fn key_of_alias(&self, alias: &KeyHash) -> Option<KeyHash> {
-        // A download enters its table before its fetch leaves the table of pending fetches.
+        // A download is added to `in_progress` before its fetch is removed from `pending`.
         let pending = self.0.pending.lock().values().find(|it| it.fetch.alias() == Some(*alias)).map(|it| it.fetch.key);
         let is_match = |it: &&Arc<Download>| {
             it.plan().class == Class::Package && it.key() != *alias && it.plan().url.key_hash() == *alias
@@ -138,8 +139,8 @@ impl Downloads {
         }
     }
 
-    /// Announces that this node is about to download `key` or follow another node's download. Peer requests for the key
-    /// wait until the returned sender is dropped.
+    /// Announces that this node is about to download `key`, from upstream or from a peer that is still downloading it.
+    /// Peer requests for the key wait until the returned sender is dropped.
     pub(crate) fn announce_pending(&self, key: KeyHash) -> watch::Sender<()> {
         let (announcement, end) = watch::channel(());
         let mut announcements = self.0.announcements.lock();
@@ -185,7 +186,7 @@ impl Fetcher {
     async fn content_under(&self, key: &KeyHash, known_object: Option<ObjectId>) -> Result<LocalContent, Fault> {
         let announcement = self.services().downloads.0.announcements.lock().get(key).cloned();
         if let Some(mut end) = announcement {
-            // The sender never sends, so this returns when it is dropped.
+            // The sender never sends, so this returns when the sender is dropped.
             let _ = end.changed().await;
         }
         if let Some(download) = self.services().downloads.join_in_progress(key).await

@@ -44,8 +44,9 @@ pub(super) struct ExtraRangeRequests {
 }
 
 impl Download {
-    /// Returns whether the index `source`, which wraps around the source list, refers to the original source.
-    pub(super) fn began_with(&self, source: usize) -> bool {
+    /// Returns whether `source`, an index that wraps around the list of upstream URLs, refers to the download's first
+    /// URL.
+    pub(super) fn is_original_source(&self, source: usize) -> bool {
         source.is_multiple_of(self.options.sources.len().max(1))
     }
 
@@ -103,7 +104,8 @@ impl Download {
             .map_err(|_| Fault::internal("the download was cancelled because all clients disconnected"))
     }
 
-    /// Queues an extra range request for a range that a reader is waiting for, if it is far ahead of the main transfer.
+    /// Queues an extra range request for a range that a reader is waiting for, if the range is far ahead of the main
+    /// transfer.
     pub(super) fn request_range_if_far(&self, range: Range<u64>) {
         let front = self.partial.present_until(0);
         let Some(total) = self.partial.total() else { return };

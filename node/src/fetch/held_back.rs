@@ -8,10 +8,10 @@ use quick_cache::sync::Cache;
 use crate::content::KeyHash;
 use crate::os::clock::Timestamp;
 
-/// Maximum number of remembered files. If a record is evicted, its hold-back period restarts.
+/// Maximum number of held-back files that are remembered. If a file is forgotten, its hold-back period restarts.
 const FILES_MAX: usize = 4096;
 
-/// The reason why upstream's version is not served yet.
+/// The reason why upstream's version of a file is not served yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum HoldBackReason {
     /// The version is older than the cached one, because a mirror lags or upstream has rolled back.

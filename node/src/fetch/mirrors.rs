@@ -159,7 +159,8 @@ impl Fetcher {
         Ok(received(None, send(HeaderMap::new()).await?))
     }
 
-    /// Returns the first response from any mirror that is not a server error. It is not shared with other clients.
+    /// Returns the first response that is not a server error, from any mirror. The response is not shared with other
+    /// clients.
     ///
     /// # Errors
     /// Returns the last error if all mirrors fail.
@@ -201,8 +202,8 @@ impl Fetcher {
 }
 
 impl FetchRequest {
-    /// Returns the headers for the upstream request. For repository content, they include none of the client's headers
-    /// except the record of the sites that the request has passed through.
+    /// Returns the headers for the upstream request. For repository content, the only client headers included are those
+    /// that identify the package manager and the sites that the request has passed through.
     pub(crate) fn request_headers(&self, hops: &Hops) -> HeaderMap {
         let (mut headers, cache_control) = match self.caching {
             CachingPolicy::Repository { .. } if self.force_revalidate => (node_request_headers(), Some("no-cache")),

@@ -125,8 +125,8 @@ pub struct Services {
     pub(crate) hops: Hops,
     /// Upstream versions that are not served yet.
     pub(crate) held_back: HeldBackVersions,
-    /// Keys for which upstream's last response did not match the expected checksum, which may be outdated. The value
-    /// tells whether all sources have been tried.
+    /// Keys for which upstream's last response did not match the expected checksum. That checksum may be outdated. The
+    /// value is true if all sources have been tried.
     pub(crate) contradicted: Cache<KeyHash, bool>,
 }
 
@@ -157,7 +157,7 @@ struct FetcherInner {
     /// Keys whose responses turned out not to be shareable between clients.
     unshared: Cache<KeyHash, ()>,
     /// Held while an RFC 9111 response is added to or removed from the cache.
-    shelf: tokio::sync::Mutex<()>,
+    rfc9111_lock: tokio::sync::Mutex<()>,
     /// Threads that write small files to disk once they are complete in memory.
     commits: WorkerPool,
     copies: Arc<RateLimiter>,
@@ -172,8 +172,8 @@ impl Fetcher {
     pub fn new(services: Services) -> Self {
         let copies = Arc::new(RateLimiter::new(services.options.copy_rate));
         services.store.set_external_bytes(services.options.generations.size_bytes());
-        let (unshared, shelf, landings) =
+        let (unshared, rfc9111_lock, commit_pool) =
             (Cache::new(UNSHARED_MAX), Default::default(), WorkerPool::new(COMMIT_THREADS_MAX));
-        Self(Arc::new(FetcherInner { services, unshared, shelf, commits: landings, copies }))
+        Self(Arc::new(FetcherInner { services, unshared, rfc9111_lock, commits: commit_pool, copies }))
     }
 }

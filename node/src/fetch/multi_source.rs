@@ -27,15 +27,15 @@ use crate::telemetry::Hierarchy;
 /// How often to look for more peers with the object while there are too few usable ones.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The most that a rate-limited copy requests at once, in bytes.
+/// Maximum number of bytes that a rate-limited replication requests from a peer at once.
 const SLICE_MAX: u64 = 4 * 1024 * 1024;
 
 /// A download from several peers.
 pub(super) struct MultiSource<'a> {
     download: &'a Download,
     sources: RangeScheduler,
-    /// The transfer that was already open at the start. It is reused if it matches the first request from
-    /// [`RangeScheduler`].
+    /// The peer transfer that was already open when this download started. It is reused if it matches the first request
+    /// from [`RangeScheduler`].
     first: Option<PeerSource>,
     requests: Vec<PeerRequest>,
     origin: Instant,
@@ -148,7 +148,8 @@ impl<'a> MultiSource<'a> {
                     let (site, known) = (site.clone(), known.clone());
                     let opened = async move {
                         let got = site.get(peer, &key, known, slice, FIRST_BYTE_TIMEOUT).await;
-                        // Accept only a complete object, because a partial one cannot be verified as it arrives.
+                        // Accept only an object that the peer has completely, because a partial object cannot be
+                        // verified as it arrives.
                         let whole = got.filter(|(_, told)| told.object.is_some() && told.object == expected);
                         whole.map(|(source, _)| source).ok_or_else(|| peer_unavailable(peer))
                     };

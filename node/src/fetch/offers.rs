@@ -17,13 +17,13 @@ use crate::rules::version::{
 };
 use crate::rules::{CacheDecision, ExchangeTimes, Version};
 
-/// Upstream's verdict on a peer's copy.
+/// The result of revalidating a peer's copy with upstream.
 pub(super) enum Revalidation {
     /// Upstream still has this version.
     Current,
-    /// Upstream did not respond, so the copy is served like a stale stored one.
+    /// Upstream did not respond, so the peer's copy is served stale.
     Unconfirmed,
-    /// Upstream has something else. This is the outcome of its response, if the response could be used.
+    /// Upstream no longer has this version. Contains the outcome of upstream's response, if that response was usable.
     Outdated(Option<FetchOutcome>),
 }
 

@@ -1,4 +1,4 @@
-//! Decides when a request stops relying on another request's source.
+//! Decides when a request that has joined another request's fetch tries its own upstream URLs.
 //!
 //! Requests for one digest share one fetch across the site, although they may name unrelated servers. A request must
 //! not fail or hang because of a server that it never named, so it tries its own sources when the shared fetch fails or
@@ -15,17 +15,19 @@ use crate::content::{KeyHash, Url};
 use crate::family::classify;
 use crate::os::tasks;
 
-/// How long an unrelated server may stay silent. This is shorter than the pause after which a download sends a second
-/// request, so that a server that delivers only a few bytes for each request does not count as making progress.
+/// How long a request waits for data from a server that only another request has named. This is shorter than the pause
+/// after which a download sends a second request, so that a server that delivers only a few bytes for each request does
+/// not count as making progress.
 pub(super) const UNRELATED_SOURCE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long a peer may stay silent while it is probably waiting for the same repository. The peer may merely be
-/// queueing for a slow uplink, so this is generous, but it leaves half of a client's 30 seconds for a second request.
+/// How long a request waits for data from a peer that is probably waiting for the same repository. The peer may merely
+/// be queueing for a slow uplink, so the timeout is generous, but it leaves half of a client's 30-second timeout for a
+/// second request.
 const SAME_SOURCE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns how long to wait for a silent peer that is fetching the content of `url`. A URL that contains its digest,
 /// such as that of a layer, often has the same content as a URL on an unrelated server.
-pub(super) fn own_sources_after(url: &Url) -> Duration {
+pub(super) fn silent_peer_timeout(url: &Url) -> Duration {
     if classify(url).digest.is_some() { UNRELATED_SOURCE_TIMEOUT } else { SAME_SOURCE_TIMEOUT }
 }
 
@@ -37,8 +39,8 @@ impl Fetcher {
         joiner.url != joined.url && joiner.sources.first().is_some_and(|source| !is_tried(source))
     }
 
-    /// Waits for the outcome of a fetch from other sources. If that fails or stays silent, `fetch` tries its own.
-    /// Also returns whether the outcome is that of another request.
+    /// Waits for the outcome of `joined`, another request's fetch from different servers. If that fetch fails or stays
+    /// silent, tries the sources of `fetch`. Also returns whether the outcome came from another request.
     pub(super) fn wait_or_use_own_sources<'a>(
         &'a self,
         fetch: &'a FetchRequest,
@@ -74,11 +76,11 @@ impl Fetcher {
         (tasks::run_alongside("fetch", work, waiter.wait_without_timeout()).await, has_joined)
     }
 
-    /// Requests the content from upstream once a followed peer has been silent for too long. The future resolves only
-    /// if that request delivers the content, so that the caller otherwise keeps waiting for the peer.
+    /// Requests the content from upstream once the peer that is downloading it has been silent for too long. The future
+    /// resolves only if upstream delivers the content, so that the caller otherwise keeps waiting for the peer.
     pub(super) fn overtake_silent_peer<'a>(&'a self, fetch: FetchRequest) -> BoxFuture<'a, FetchOutcome> {
         async move {
-            tokio::time::sleep(own_sources_after(&fetch.url)).await;
+            tokio::time::sleep(silent_peer_timeout(&fetch.url)).await;
             if fetch.cached.is_none() && !self.services().downloads.is_downloading(&fetch.key) {
                 let fetched = self.fetch_from_mirrors(&fetch, &mut MirrorResults::default()).await;
                 if matches!(fetched, FetchOutcome::Downloading(_) | FetchOutcome::Unshared(..)) && fetched.has_content()

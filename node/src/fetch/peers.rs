@@ -33,12 +33,12 @@ use crate::store::{GroupList, ObjectId};
 /// Maximum number of peers that one download tries.
 const PEERS_MAX: usize = 8;
 
-/// Timeout for the first message from a peer. A peer that is itself still waiting reports that within this time.
+/// Timeout for the first message from a peer. A peer that is still waiting for the content reports so within this time.
 pub(super) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Largest package, in bytes, that is copied and verified completely before a client gets the first byte. This takes a
 /// few seconds on a slow LAN.
-const COMPARED_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const VERIFIED_BEFORE_SERVING_MAX: u64 = 64 * 1024 * 1024;
 
 /// The leases that this node holds for one fetch.
 #[derive(Default)]
@@ -68,8 +68,9 @@ impl FetchLease {
 }
 
 impl Fetcher {
-    /// Fetches from the site, or returns the lease to fetch from upstream. A peer's copy of mutable metadata is stored
-    /// first and becomes `fetch.cached`, so that it can be served stale and replaced generation by generation.
+    /// Fetches from other nodes of the site, or returns the lease to fetch from upstream. A peer's copy of mutable
+    /// metadata is stored first and becomes `fetch.cached`, so that it can be served stale and replaced generation by
+    /// generation.
     pub(super) async fn fetch_from_site(&self, fetch: &mut FetchRequest) -> Result<FetchOutcome, FetchLease> {
         if fetch.cached.is_none() {
             let download = match self.fetch_from_peers(fetch).await? {
@@ -123,7 +124,7 @@ impl Fetcher {
                             }
                         }
                         if let Some(download) = self.accept_offer(fetch, &mut candidate, source, offer).await {
-                            self.log_choice(fetch, turns.route, Some(candidate.peer));
+                            self.log_source_choice(fetch, turns.route, Some(candidate.peer));
                             return Ok(FetchOutcome::Downloading(download));
                         }
                     }
@@ -133,7 +134,7 @@ impl Fetcher {
                 }
                 Err(None) => return Err(FetchLease::default()),
                 Err(lease) => {
-                    self.log_choice(fetch, turns.route, None);
+                    self.log_source_choice(fetch, turns.route, None);
                     return Err(FetchLease {
                         download_lease: lease,
                         revalidation_lease: None,
@@ -214,7 +215,8 @@ impl Fetcher {
         if self.services().store.lookup(key).await.is_ok_and(|entry| entry.is_some()) {
             return true;
         }
-        // Request only the description and the hashes. The download requests the content at the permitted rate.
+        // Request only the object's metadata and group hashes. The download then requests the content within the
+        // replication rate limit.
         let opened = self.services().site.get(from, &key, KnownContent::Nothing, 0..0, FIRST_BYTE_TIMEOUT).await;
         let Some((source, offer)) = opened.filter(|(_, offer)| offer.object.is_some()) else { return false };
         let url = offer.metadata.url.clone();
@@ -278,7 +280,7 @@ impl Fetcher {
     /// Returns whether a peer's offer may be the expected content. Purged content is rejected, because the peer may not
     /// have received the purge order yet.
     fn is_usable_offer(&self, fetch: &FetchRequest, name: &KeyHash, offer: &PeerOffer) -> bool {
-        // A request by digest must not follow a download from a URL that another client has claimed.
+        // A request by digest must not read a running download from a URL that another client has supplied.
         let is_foreign_download = *name != fetch.key && *name != fetch.url.key_hash() && offer.object.is_none();
         (is_same_content(fetch, name, offer) || may_be_same_content(fetch, offer))
             && !is_foreign_download
@@ -320,7 +322,7 @@ fn may_be_same_content(fetch: &FetchRequest, offer: &PeerOffer) -> bool {
     fetch.expected.class == Class::Package
         && offer.metadata.digest.as_ref().map(kind) != fetch.expected.digest().map(kind)
         && offer.total.is_some_and(|total| {
-            Some(total) == fetch.expected.size() && (total <= COMPARED_BYTES_MAX || offer.object.is_none())
+            Some(total) == fetch.expected.size() && (total <= VERIFIED_BEFORE_SERVING_MAX || offer.object.is_none())
         })
 }
 
@@ -348,7 +350,7 @@ pub(super) struct ClusterState {
     object: Option<ObjectId>,
     /// The hashes for verifying ranges that come from other peers.
     group_list: Option<Arc<GroupList>>,
-    /// The current peer and those that have failed. They are not tried again.
+    /// The current peer and the peers that have failed. None of them is tried again.
     pub(super) peers: BTreeSet<NodeId>,
     last_peer: Option<NodeId>,
     /// The peer that the download started with, and the key under which that peer has the content.
@@ -390,7 +392,7 @@ impl Download {
         cluster.last_peer.filter(|_| cluster.download_lease.is_none() || cluster.is_relay)
     }
 
-    /// Takes over the lease under which this download from a peer was started.
+    /// Attaches the lease under which this download from a peer was started, unless the download has already ended.
     pub(super) fn adopt_lease(&self, lease: Option<DownloadLease>) {
         if lease.is_some() && self.outcome.get().is_none() {
             let mut cluster = self.cluster.lock();
@@ -403,15 +405,15 @@ impl Download {
         self.cluster.lock().object
     }
 
-    /// Opens `gap` at a peer that has the bytes or is downloading them. Returns `None` if they must come from upstream,
-    /// in which case the download keeps any lease that was granted.
+    /// Requests the missing range `gap` from a peer that has the bytes or is downloading them. Returns `None` if the
+    /// bytes must come from upstream, in which case the download keeps any lease that was granted.
     pub(super) async fn request_from_peers(&self, gap: &Range<u64>) -> Option<PeerSource> {
         if !self.plan().class.is_repository_content() {
             return None;
         }
         let site = &self.fetcher.services().site;
-        // The lease for a route ends with that route. It is released after unlocking, because the site takes its own
-        // lock.
+        // A lease that was granted for reading from a peer ends when the download leaves that peer. The lease is
+        // released after unlocking, because the site takes its own lock.
         let (ended, has_lease) = {
             let mut cluster = self.cluster.lock();
             let was_relay = std::mem::take(&mut cluster.is_relay);
@@ -419,7 +421,7 @@ impl Download {
         };
         drop(ended);
         let mut turns = SourceSelector::new(self.key(), near_candidates(site, [self.key()]), LeaseDetails::default());
-        // The holder of the lease for upstream must not follow another node.
+        // The node that holds the lease to download from upstream must not wait for another node's download.
         if has_lease {
             turns.lease_requests_left = 0;
         }
@@ -444,7 +446,8 @@ impl Download {
         }
     }
 
-    /// Opens `gap` at a peer in another zone, however slow the link is. This is for an unreachable upstream.
+    /// Requests the missing range `gap` from a peer in another zone, however slow the link is. Used when upstream is
+    /// unreachable.
     pub(super) async fn request_from_other_zones(&self, gap: &Range<u64>) -> Option<PeerSource> {
         for candidate in far_candidates(&self.fetcher.services().site, [self.key()]) {
             if let Some(found) = self.try_peer(&candidate, gap).await {
@@ -471,7 +474,7 @@ impl Download {
         Some(source)
     }
 
-    /// Opens a range of this exact version at a peer.
+    /// Requests a byte range from a peer. Returns `None` unless the peer offers the version that is being downloaded.
     pub(super) async fn open_at_peer(
         &self,
         peer: NodeId,
@@ -498,7 +501,8 @@ impl Download {
         first.filter(|(first, _)| *first == peer).map_or_else(|| self.key(), |(_, key)| key)
     }
 
-    /// Opens a part of this version for a relay, at a peer that is not in `tried`, and adds the peers that it tries.
+    /// Requests a byte range of this version for a relay, from a peer that is not in `tried`. Adds each attempted peer
+    /// to `tried`.
     pub(super) async fn open_at_untried_peer(
         &self,
         part: Range<u64>,

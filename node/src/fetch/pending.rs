@@ -17,14 +17,14 @@ use crate::fault::{Cause, Fault};
 /// How long a client waits for upstream if an older version is stored. The fetch continues for the next client.
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 
-/// A fetch in the table.
+/// An entry in the table of pending fetches.
 pub(super) struct PendingFetch {
     pub(super) fetch: Arc<FetchRequest>,
     outcome: watch::Receiver<Option<FetchOutcome>>,
 }
 
-/// The duty to do the work of a fetch. Dropping it, as a panic does, removes the fetch from the table and fails its
-/// waiters.
+/// The handle of the request that must perform a shared fetch. Dropping it, as a panic does, removes the fetch from the
+/// table of pending fetches and fails the waiting requests.
 pub(crate) struct FetchLeader {
     fetcher: Fetcher,
     slot: KeyHash,
@@ -37,16 +37,16 @@ pub(crate) struct FetchWaiter {
     fetcher: Fetcher,
     fetch: Arc<FetchRequest>,
     outcome: watch::Receiver<Option<FetchOutcome>>,
-    /// The fetch that this request has joined, or `None` if the request leads.
+    /// The fetch that this request has joined, or `None` if this request performs the fetch itself.
     pub(super) joined: Option<Arc<FetchRequest>>,
 }
 
 impl Fetcher {
-    /// Joins the pending fetch or the download of the same content. If there is none, registers `fetch` and also
-    /// returns its leader.
+    /// Joins the pending fetch or the running download of the same content. If there is neither, registers `fetch` and
+    /// also returns the `FetchLeader`, with which the caller must perform the fetch.
     pub(crate) fn join_or_lead(&self, fetch: &FetchRequest) -> (FetchWaiter, Option<FetchLeader>) {
         let mut table = self.services().downloads.0.pending.lock();
-        // A download enters its table before its fetch leaves this one, so no request misses both.
+        // A download is registered before its fetch leaves the table of pending fetches, so no request misses both.
         if !table.contains_key(&fetch.key)
             && let Some(download) = self.services().downloads.join(&fetch.key)
         {
@@ -84,8 +84,8 @@ impl Fetcher {
 }
 
 impl FetchLeader {
-    /// Returns the leader if the work is still needed. Another fetch may have stored the content between the caller's
-    /// lookup and the registration of this one; the waiters then get [`FetchOutcome::AlreadyStored`].
+    /// Returns the leader if this fetch is still needed. Another fetch may have stored the content between the caller's
+    /// cache lookup and the registration of this fetch; the waiters then get [`FetchOutcome::AlreadyStored`].
     pub(crate) async fn if_needed(self) -> Option<Self> {
         if self.is_complete().await {
             self.finish(FetchOutcome::AlreadyStored);
@@ -94,14 +94,15 @@ impl FetchLeader {
         Some(self)
     }
 
-    /// Removes the fetch from the table and gives its waiters the outcome.
+    /// Removes the fetch from the table of pending fetches and sends the outcome to the waiting requests.
     pub(crate) fn finish(self, fetched: FetchOutcome) {
         let sender = self.sender.clone();
         drop(self);
         sender.send_replace(Some(fetched));
     }
 
-    /// A download commits its object before it leaves the table of downloads, so one of the two lookups finds it.
+    /// Returns whether another fetch has obtained the content since the caller's cache lookup. A download commits its
+    /// object before it leaves the table of downloads, so the content is always in that table or in the cache.
     async fn is_complete(&self) -> bool {
         let (fetcher, fetch) = (&self.fetcher, &self.fetch);
         match &fetch.caching {

@@ -15,7 +15,8 @@ use crate::store::{Entry, ObjectPlan, Store, run_blocking};
 const IMPORT_CHUNK_BYTES: usize = 1024 * 1024;
 
 impl Fetcher {
-    /// Returns whether this node, or a node that it would read from, has the content that a repository lists at `url`.
+    /// Returns whether this node, or a peer that this node would download from, has the content that a repository lists
+    /// at `url`.
     pub async fn is_cached_in_site(&self, url: &Url, checksum: Option<&ExpectedChecksum>) -> bool {
         let (key, expected) = self.services().options.resolve_url(url, checksum);
         self.services().find_stored(&key, &expected).await.is_some()

@@ -23,11 +23,11 @@ use crate::rules::resume::BodyPosition;
 use crate::store::Entry;
 use crate::telemetry::Hierarchy;
 
-/// Time for the requesting task to send the first chunk before the download continues on another thread. That thread
-/// may be scheduled on the same CPU, and committing an object takes longer than the client has waited so far.
+/// How long the requesting task gets to send the first chunk before the download continues on another thread. That
+/// thread may be scheduled on the same CPU, and committing an object takes longer than the client has waited so far.
 const HEAD_START: Duration = Duration::from_millis(1);
 
-/// Give up after this many consecutive responses without new bytes, provided that every source has been tried.
+/// A download fails after this many consecutive responses without new bytes, provided that every source has been tried.
 const NO_PROGRESS_MAX: u32 = 3;
 
 /// Maximum number of consecutive peer failures without a new byte.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::own_sources::{UNRELATED_SOURCE_TIMEOUT, own_sources_after};
+use super::own_sources::{UNRELATED_SOURCE_TIMEOUT, silent_peer_timeout};
 use super::relay::Relay;
 use super::{Download, DownloadSource, HELD_BACK_BYTES};
 use crate::content::Url;
@@ -28,7 +28,7 @@ pub struct DownloadReader {
 /// A client's own upstream URLs, for when the download depends on a server that the client did not name.
 struct OwnSources {
     urls: Vec<Url>,
-    /// How long the download may make no progress before the URLs are tried.
+    /// How long the download can go without progress before `urls` are tried.
     timeout: Duration,
 }
 
@@ -53,15 +53,15 @@ impl DownloadReader {
         let download = &self.download;
         let timeout = match urls.first().filter(|_| download.plan().is_exact()) {
             Some(url) if !download.options.sources.contains(url) => UNRELATED_SOURCE_TIMEOUT,
-            Some(url) if download.peer().is_some() && download.expected_object().is_none() => own_sources_after(url),
+            Some(url) if download.peer().is_some() && download.expected_object().is_none() => silent_peer_timeout(url),
             _ => return self,
         };
         self.own_sources = Some(OwnSources { urls: urls.to_vec(), timeout });
         self
     }
 
-    /// Lets the reader have the whole content even if it does not match its digest, provided that it comes from one of
-    /// `urls`. The client would get the same bytes without a node. They are still not stored.
+    /// Lets the reader receive the whole content despite a digest mismatch, provided that the content comes from one of
+    /// `urls`. The client would get the same bytes without a node. Mismatching content is still not cached.
     pub(crate) fn accept_mismatch_from(&mut self, urls: &[Url]) {
         let source = self.download.options.sources.first().filter(|_| self.download.peer().is_none());
         self.accepts_mismatch = source.is_some_and(|source| urls.contains(source));
@@ -97,7 +97,7 @@ impl DownloadReader {
         self.next_bytes(range, true).await
     }
 
-    async fn next_bytes(&mut self, range: Range<u64>, is_to_be_touched: bool) -> Result<Option<Bytes>, Fault> {
+    async fn next_bytes(&mut self, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
         // A relay only moves forward, but a client may request ranges in any order.
         self.relay.take_if(|relay| range.start < relay.position());
         if let Some(relay) = &mut self.relay {
@@ -106,16 +106,16 @@ impl DownloadReader {
         let (download, own) = (&self.download, self.own_sources.as_ref());
         let relay = tokio::select! {
             biased;
-            arrived = read_available(download, range.clone(), is_to_be_touched) => match arrived {
+            arrived = read_available(download, range.clone(), needs_memory) => match arrived {
                 Ok(bytes) => return Ok(bytes),
                 Err(fault) if self.accepts_mismatch && matches!(fault.cause, Cause::WrongDigest { .. }) => {
-                    // Wrong bytes from a mirror that the client did not name must not reach it.
+                    // A client must not receive wrong bytes from a mirror that it did not name.
                     if download.has_changed_source.load(Ordering::Relaxed) {
                         let relay = Box::pin(relay_unchecked(download, range.start, fault)).await?;
                         return self.relay.insert(Box::new(relay)).next_chunk(range).await;
                     }
                     let rest = range.start..download.partial.present_until(range.start).min(range.end);
-                    return if rest.is_empty() { Ok(None) } else { wait_and_read(download, rest, is_to_be_touched).await.map(Some) };
+                    return if rest.is_empty() { Ok(None) } else { wait_and_read(download, rest, needs_memory).await.map(Some) };
                 }
                 Err(fault) => Box::pin(relay_after_failure(download, own, range.start, fault)).await?,
             },
@@ -145,7 +145,7 @@ pub(crate) fn is_store_failure(fault: &Fault) -> bool {
 async fn read_available(
     download: &Download,
     range: Range<u64>,
-    is_to_be_touched: bool,
+    needs_memory: bool,
 ) -> Result<Option<Bytes>, Fault> {
     let end = download.wait_until(|| {
         let outcome = download.outcome.get();
@@ -160,14 +160,14 @@ async fn read_available(
         }
     });
     match end.await? {
-        Some(end) => wait_and_read(download, range.start..end.min(range.end), is_to_be_touched).await.map(Some),
+        Some(end) => wait_and_read(download, range.start..end.min(range.end), needs_memory).await.map(Some),
         None => Ok(None),
     }
 }
 
-async fn wait_and_read(download: &Download, range: Range<u64>, is_to_be_touched: bool) -> Result<Bytes, Fault> {
+async fn wait_and_read(download: &Download, range: Range<u64>, needs_memory: bool) -> Result<Bytes, Fault> {
     let partial = download.partial.clone();
-    let at_hand = if is_to_be_touched { partial.in_memory(range.clone()) } else { partial.ready_bytes(range.clone()) };
+    let at_hand = if needs_memory { partial.in_memory(range.clone()) } else { partial.ready_bytes(range.clone()) };
     if let Some(bytes) = at_hand {
         return Ok(bytes);
     }
@@ -195,7 +195,8 @@ async fn relay_after_failure(
     }
 }
 
-/// Resolves once the download has stalled and one of the reader's own sources has responded, and otherwise never.
+/// Returns a relay once the download has stalled and one of the reader's own sources has responded. Otherwise never
+/// returns.
 async fn relay_after_stall(download: &Arc<Download>, own: Option<&OwnSources>, from: u64) -> Relay {
     if let Some(own) = own {
         loop {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use imirror_protocol::NodeId;
 
-use super::own_sources::own_sources_after;
+use super::own_sources::silent_peer_timeout;
 use super::{Download, DownloadSource};
 use crate::content::{Digest, Url};
 use crate::family::classify;
@@ -22,10 +22,10 @@ use crate::rules::{Version, resume};
 use crate::store::{DigestHasher, PartialObject, run_blocking};
 use crate::telemetry::Hierarchy;
 
-/// Minimum number of upstream requests that may deliver nothing, in a row, before the relay gives up.
+/// A relay gives up only after at least this many consecutive upstream requests have delivered no bytes.
 const ATTEMPTS_MIN: usize = 2;
 
-/// Bytes of a download's file that are read back at a time.
+/// Number of bytes that are read at a time when the start of a download's file is hashed.
 const READ_BACK_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// A forward-only stream of the version that a [`Download`] describes.
@@ -34,7 +34,7 @@ pub(super) struct Relay {
     /// The peers that have been tried, or `None` if the relay must not use peers.
     tried_peers: Option<BTreeSet<NodeId>>,
     upstreams: Vec<Url>,
-    /// Upstream requests since the last new byte.
+    /// Number of upstream requests since the last new byte arrived.
     attempts: usize,
     connection: Option<RelayConnection>,
     /// Bytes that have been received but not yet read.
@@ -53,7 +53,8 @@ struct RelayConnection {
     source: DownloadSource,
     /// The requested URL, if the source is upstream.
     url: Option<Url>,
-    /// Offset of the next byte. It is before the relay's position if the server has ignored `Range`.
+    /// Offset of the next byte in this response. It is lower than the relay's position if the server has ignored
+    /// `Range`.
     offset: u64,
 }
 
@@ -66,7 +67,8 @@ impl Relay {
         Self { connection: Some(connection), hasher, counts_bytes: false, ..Self::new(download, upstreams, 0) }
     }
 
-    /// Continues at `from` with the download's own sources, after the store has refused the content.
+    /// Creates a relay that continues at offset `from` with the download's sources, after the store has refused the
+    /// content.
     ///
     /// # Errors
     /// No source can deliver the rest. The error is `fault` if no source could even be tried.
@@ -74,8 +76,8 @@ impl Relay {
         Self::new(download.clone(), download.options.sources.clone(), from).start(fault).await
     }
 
-    /// Continues at `from` with a reader's own upstream URLs. Peers are skipped, because they may be following the same
-    /// failing source.
+    /// Creates a relay that continues at offset `from` with a reader's own upstream URLs. Peers are skipped, because
+    /// they may depend on the same failing source.
     ///
     /// # Errors
     /// As for [`Self::bypassing_store`].
@@ -172,7 +174,7 @@ impl Relay {
             let chunk = match source {
                 // A peer that is still downloading the content reports for a long time that it is waiting.
                 DownloadSource::Peer(_) => {
-                    let timeout = own_sources_after(&self.download.plan().url);
+                    let timeout = silent_peer_timeout(&self.download.plan().url);
                     tokio::time::timeout(timeout, source.next_chunk(telemetry))
                         .await
                         .map_err(|_| ended_early.clone())??
@@ -191,7 +193,7 @@ impl Relay {
         }
     }
 
-    /// Opens the next source at the current position. `fault` is the reason why one is needed.
+    /// Connects to the next source at the current position. `fault` is the error that ended the previous source.
     async fn connect(&mut self, mut fault: Fault) -> Result<(), Fault> {
         self.connection = None;
         let rest = self.position..self.total.unwrap_or(u64::MAX);
@@ -216,7 +218,7 @@ impl Relay {
 
     async fn connect_upstream(&mut self, index: usize) -> Result<(), Fault> {
         let (url, version) = (&self.upstreams[index], self.download.version());
-        // Mirrors have entity tags of their own, and content with a digest may have started at any of them.
+        // Each mirror has its own entity tags, and a download with a digest may have started at any mirror.
         let is_same_source = index == 0 && version.digest.is_none();
         let request = resume::range_request(version, self.position, None, is_same_source);
         // If the digest will not be checked and is not part of the URL, the validators must identify the version.

@@ -36,8 +36,8 @@ pub(crate) struct FetchRequest {
     pub(crate) cached: Option<Arc<Entry>>,
     /// Whether the client requires revalidation. If so, `no-cache` is sent to upstream caches too.
     pub(crate) force_revalidate: bool,
-    /// Whether `Last-Modified` alone may revalidate the cached version. It may not for an unconditional request, which
-    /// would get a fresh copy without the node.
+    /// Whether `Last-Modified` alone is enough to revalidate the cached version. False for an unconditional request,
+    /// which would get a fresh copy without the node.
     pub(crate) trusts_dates: bool,
     /// Set if this is a prefetch.
     pub(crate) prefetch: Option<PrefetchOptions>,
@@ -54,8 +54,8 @@ pub(crate) struct FetchRequest {
 pub(crate) enum CachingPolicy {
     /// Packages, metadata and other repository content, which the whole site shares.
     Repository {
-        /// The value of `Store::publish_count` before the caller's lookup. While it is unchanged, no second lookup is
-        /// needed.
+        /// The value of `Store::publish_count` before the caller's cache lookup. While the count is unchanged, no
+        /// second lookup is needed.
         checked_at: Option<u64>,
         /// A stored object that is damaged and therefore does not satisfy the fetch.
         damaged: Option<ObjectId>,
@@ -67,7 +67,7 @@ pub(crate) enum CachingPolicy {
 /// The options for a prefetch.
 #[derive(Clone)]
 pub(crate) struct PrefetchOptions {
-    /// A revalidation by any node within this time is recent enough.
+    /// The prefetch skips revalidation if any node has revalidated the file within this time.
     pub(super) age: Duration,
     pub(super) throttle: Arc<PrefetchThrottle>,
 }
@@ -100,7 +100,7 @@ impl FetchRequest {
         Self { prefetch: Some(PrefetchOptions { age, throttle: throttle.clone() }), ..Self::new(named, expected) }
     }
 
-    /// Returns the cached version if it is worth revalidating, which it is not if it differs from the expected digest.
+    /// Returns the cached version to revalidate, or `None` if there is none or it does not match the expected digest.
     pub(super) fn revalidation_candidate(&self) -> Option<&Arc<Entry>> {
         self.cached.as_ref().filter(|entry| matches_digest(entry, &self.expected))
     }
@@ -121,7 +121,7 @@ impl FetchRequest {
         self.headers.contains_key(AUTHORIZATION) || self.headers.contains_key(COOKIE)
     }
 
-    /// Returns the keys under which the content may be cached: `key` first, and then that of the digest or the URL.
+    /// Returns the keys under which the content may be cached: `key` first, and then the digest's key or the URL's key.
     pub(super) fn keys(&self) -> impl Iterator<Item = KeyHash> + use<> {
         let (key, by_digest) = (self.key, self.expected.digest().and_then(|digest| digest.content_key()));
         let others = by_digest.into_iter().chain([self.url.key_hash()]).filter(move |other| *other != key);
@@ -146,8 +146,8 @@ pub(crate) enum FetchOutcome {
     Stale(Fault),
     /// A response to forward, with its small body in memory.
     SmallResponse(Arc<SmallResponse>),
-    /// A response that must not be cached or shared, and its status. The first request takes it, and the others must
-    /// send their own requests.
+    /// A response that must not be cached or shared, and its status. The first waiting client takes the response, and
+    /// the other clients must send their own requests.
     Unshared(TakeOnce<UpstreamResponse>, StatusCode),
     /// A new version of top-level metadata has started to arrive. The caller decides when to serve it.
     NewTopLevel(TakeOnce<NewTopLevel>),
@@ -171,7 +171,7 @@ impl FetchOutcome {
     }
 }
 
-/// A shared value that only the first taker gets.
+/// A shared value that only the first caller can take out.
 pub(crate) type TakeOnce<T> = Arc<Mutex<Option<Box<T>>>>;
 
 pub(super) fn take_once<T>(content: impl Into<Box<T>>) -> TakeOnce<T> {
@@ -190,7 +190,7 @@ pub(crate) struct SmallResponse {
 pub(crate) struct NewTopLevel {
     pub(crate) download: NewDownload,
     pub(crate) from: MetadataSource,
-    /// The leases to release once the outcome of the switch is known.
+    /// The leases to release once the switch to the new generation has succeeded or failed.
     pub(crate) lease: FetchLease,
 }
 
@@ -202,8 +202,8 @@ pub(crate) enum MetadataSource {
 }
 
 impl Fetcher {
-    /// Fetches content, or joins a fetch of the same content. Also returns whether it has joined one. Top-level
-    /// metadata must go through `Snapshots::fetch` instead.
+    /// Fetches content, or joins a pending fetch of the same content. Also returns whether a pending fetch was joined.
+    /// Top-level metadata must go through `Snapshots::fetch` instead.
     pub(crate) async fn fetch(&self, fetch: FetchRequest) -> (FetchOutcome, bool) {
         if let CachingPolicy::Rfc9111(other) = &fetch.caching {
             return self.fetch_other_content(&fetch, other).await;

@@ -34,8 +34,8 @@ pub(super) struct MirrorResults {
     pub(super) sources_tried: usize,
     /// The number of mirrors that responded with 404 or 410.
     gone: usize,
-    /// The error response (403, 404, …) to forward if no mirror has the content. It is that of the mirror that the
-    /// client named, or else the first one received.
+    /// The error response (403, 404, …) to forward if no mirror has the content. The response from the mirror that the
+    /// client named is preferred; otherwise the first one received is kept.
     refusal: Option<SmallResponse>,
     /// Whether `refusal` came from the mirror that the client named, so the client would also have got it without the
     /// node.
@@ -44,7 +44,7 @@ pub(super) struct MirrorResults {
     page: Option<Box<UpstreamResponse>>,
     /// The error from the first unreachable mirror.
     unreachable: Option<Fault>,
-    /// The first error of any other kind.
+    /// The first error from a mirror that was reachable, or from this node.
     other: Option<Fault>,
     /// Whether a mirror announced a length that differs from the one in the repository's metadata.
     is_contradicted: bool,
@@ -151,8 +151,8 @@ impl Fetcher {
         }
     }
 
-    /// Compares upstream's version with the cached one, if that is still a candidate. If they are the same, marks the
-    /// cached entry as revalidated.
+    /// Compares upstream's version with the cached version, unless that contradicts the expected digest. If the
+    /// versions are the same, marks the cached entry as revalidated.
     fn compare_with_stored(
         &self,
         fetch: &FetchRequest,
@@ -215,7 +215,7 @@ impl Fetcher {
         self.start_new_download(NewDownload { resumed: partial, lease: lease.download_lease.take(), ..download })
     }
 
-    /// Starts a download. If the cache cannot accept it, the upstream response is passed through.
+    /// Starts a download. If the cache cannot accept the content, the upstream response is passed through.
     pub(super) fn start_new_download(&self, download: NewDownload) -> FetchOutcome {
         // Another source may have started to deliver the same digest while this one was being waited for.
         let is_same = |other: &Arc<Download>| other.plan().digest == download.plan.digest;
@@ -255,7 +255,7 @@ impl Fetcher {
         let mut download =
             NewDownload::new(plan, source, fetch.sources.clone(), fetch.request_headers(&self.services().hops));
         // A client may request the listed files as soon as it has the top-level metadata. Withhold the last bytes until
-        // the node has started to parse it.
+        // the node has started to parse the metadata.
         download.options.hold_back = root::locate_top_level(&fetch.url).is_some();
         download.options.on_complete = Some(self.on_complete(fetch));
         download.options.throttle = fetch.prefetch.as_ref().map(|ahead| ahead.throttle.clone());
@@ -364,8 +364,8 @@ async fn is_web_page(fetch: &FetchRequest, response: &mut UpstreamResponse) -> b
     }
 }
 
-/// Returns whether the response announces more bytes than a client would be served. Downloading it would only evict
-/// other objects.
+/// Returns whether the response is a registry manifest that exceeds the size limit for serving it. Downloading such a
+/// manifest would only evict other objects.
 fn is_too_long(fetch: &FetchRequest, response: &UpstreamResponse) -> bool {
     RegistryPath::parse(fetch.url.path())
         .zip(response.body.length())

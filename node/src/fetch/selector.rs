@@ -1,5 +1,5 @@
-//! Selects the next source of a download: first the peers of this zone that probably have the content, then whatever a
-//! lease request leads to.
+//! Selects the next source of a download: first the peers of this zone that probably have the content, then the peer or
+//! upstream that the coordinator chooses in response to a lease request.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -36,13 +36,13 @@ impl PeerCandidate {
     }
 }
 
-/// Selects sources in order: known peers, then peers that a lease request leads to, then upstream.
+/// Selects sources in order: peers known to have the content, then peers that the coordinator names, then upstream.
 pub(super) struct SourceSelector {
     key: KeyHash,
     details: LeaseDetails,
     pub(super) candidates: VecDeque<PeerCandidate>,
     pub(super) lease_requests_left: usize,
-    /// The route that led to the last result of `next_source`, if any.
+    /// The route between zones that led to the last result of `next_source`, if any.
     pub(super) route: Option<Route>,
 }
 
@@ -52,7 +52,8 @@ impl SourceSelector {
     }
 
     /// Returns the next peer to try. `Err` means that upstream is next, and carries the download lease if one was
-    /// granted. `broken` is the peer that failed last. Drop the previous candidate first, because that ends its lease.
+    /// granted. `broken` is the peer that failed last. The caller must drop the previous candidate first, to release
+    /// its lease.
     pub(super) async fn next_source(
         &mut self,
         site: &Site,

@@ -30,12 +30,13 @@ const SHARING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The state of a fetch under RFC 9111.
 #[derive(Clone, Default)]
 pub(crate) struct OtherContent {
-    /// When the stored response had last been revalidated at the time of the lookup. The entry itself keeps changing.
+    /// When the cached response had last been revalidated, as of the cache lookup. The time in the entry itself can
+    /// change later.
     pub(crate) confirmed_at: Option<Timestamp>,
     /// Response headers that are meant only for the client that started the fetch, such as `Set-Cookie`.
     pub(crate) own_headers: Arc<Mutex<HeaderMap>>,
     /// Set when a request with an unsafe method invalidates the URL during the fetch. The response is then not stored.
-    pub(crate) is_overtaken: Arc<AtomicBool>,
+    pub(crate) is_invalidated: Arc<AtomicBool>,
 }
 
 impl Fetcher {
@@ -83,10 +84,10 @@ impl Fetcher {
     /// Invalidates all cached variants of a URL, and prevents pending responses for it from being cached.
     pub(crate) async fn purge_shared(&self, url: &Url) {
         let key = url.key_hash();
-        let _shelf = self.0.shelf.lock().await;
+        let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
         for pending in self.services().downloads.0.pending.lock().values().filter(|pending| pending.fetch.url == *url) {
             if let CachingPolicy::Rfc9111(other) = &pending.fetch.caching {
-                other.is_overtaken.store(true, Ordering::Relaxed);
+                other.is_invalidated.store(true, Ordering::Relaxed);
             }
         }
         self.services().downloads.detach(&key);
@@ -117,7 +118,8 @@ impl Fetcher {
     }
 
     /// Applies a 304 response to the cached entry, and removes the entry if its new headers make it uncacheable. A
-    /// response to a request with credentials never removes the entry, because it says nothing about other clients.
+    /// response to a request with credentials never removes the entry, because that response does not apply to other
+    /// clients.
     async fn refresh_shared(
         &self,
         fetch: &FetchRequest,
@@ -143,9 +145,10 @@ impl Fetcher {
         if storable.is_err() && fetch.has_credentials() {
             return FetchOutcome::Revalidated;
         }
-        let _shelf = self.0.shelf.lock().await;
+        let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
         let existing = self.services().store.lookup(entry.key).await.unwrap_or_default();
-        if other.is_overtaken.load(Ordering::Relaxed) || existing.is_none_or(|existing| existing.object != entry.object)
+        if other.is_invalidated.load(Ordering::Relaxed)
+            || existing.is_none_or(|existing| existing.object != entry.object)
         {
             return FetchOutcome::AlreadyStored;
         }
@@ -190,8 +193,8 @@ impl Fetcher {
             }
             return unshared(response);
         }
-        let _shelf = self.0.shelf.lock().await;
-        if other.is_overtaken.load(Ordering::Relaxed) {
+        let _rfc9111_guard = self.0.rfc9111_lock.lock().await;
+        if other.is_invalidated.load(Ordering::Relaxed) {
             return unshared(response);
         }
         let key = match self.variant_key(fetch, &response.headers).await {

@@ -74,7 +74,7 @@ impl Services {
         Some(entry)
     }
 
-    /// Decides the first step for a request, given the stored object.
+    /// Decides whether to serve the cached entry, revalidate it, or fetch the content.
     pub(crate) fn cache_decision(
         &self,
         expected: &ExpectedContent,
@@ -94,7 +94,7 @@ impl Fetcher {
     /// are in use and must be prefetched for the next generation.
     pub(super) fn on_complete(&self, fetch: &FetchRequest) -> OnComplete {
         let (fetcher, key, before) = (self.clone(), fetch.key, fetch.cached.clone());
-        // Only a checksum from metadata can be outdated. One that is part of the URL cannot.
+        // Only a checksum from metadata can be outdated. A checksum that is part of the URL cannot.
         let has_checksum = classify(&fetch.url).digest.is_none();
         let has_both_names = fetch.is_for_client || fetch.expected.class == Class::Package;
         Box::new(move |completed| {

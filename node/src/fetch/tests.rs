@@ -105,7 +105,7 @@ async fn read_range_start(stream: &mut TcpStream) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn late_side_request_does_not_overwrite_received_bytes() {
+async fn late_extra_range_response_does_not_overwrite_received_bytes() {
     const TOTAL_BYTES: usize = 4_000_000;
     const FAR_OFFSET: usize = 2_000_000;
     const NEAR_END_OFFSET: usize = TOTAL_BYTES - 1000;

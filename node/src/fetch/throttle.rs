@@ -1,4 +1,4 @@
-//! Throttles prefetch downloads. As soon as a client reads one, it runs at full speed.
+//! Throttles prefetch downloads. A download runs at full speed as soon as a client reads it.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ mod tests {
     use std::cell::Cell;
 
     #[tokio::test(start_paused = true)]
-    async fn throttle_waits_for_rate_limit_clients_and_window() {
+    async fn prefetch_waits_for_rate_limit_client_downloads_and_time_window() {
         let throttle = PrefetchThrottle::new(Some(1000));
         let start = Instant::now();
         for _ in 0..10 {

@@ -28,7 +28,7 @@ const NOTIFY_BYTES: u64 = 2 * 1024 * 1024;
 /// and peers switch to another source if they receive nothing.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Up to this many bytes arrive with the response headers, so they do not count towards the measured rate.
+/// Up to this many bytes arrive with the response headers, so they do not count towards the measured download rate.
 const EARLY_BYTES: u64 = 64 * 1024;
 
 /// A response body that is being received.
@@ -36,8 +36,8 @@ pub(super) struct Transfer {
     pub(super) source: DownloadSource,
     /// The range of the content that the body covers.
     pub(super) part: BodyPosition,
-    /// Up to this offset, the body overlaps bytes that are already present. A difference means that the version has
-    /// changed.
+    /// Up to this offset, the body overlaps bytes that are already in the file. If the overlapping bytes differ,
+    /// upstream's version has changed.
     pub(super) compare_until: u64,
 }
 
@@ -52,7 +52,7 @@ impl Transfer {
             hasher,
             buffer: WriteBuffer::starting_at(at),
             notified_until: at,
-            shown_at: Instant::now(),
+            notified_at: Instant::now(),
         };
         let started = Instant::now();
         let ended = self.receive(&mut received).await;
@@ -108,8 +108,8 @@ impl Transfer {
         }
     }
 
-    /// Returns the next chunk. If a server stalls, an extra range request races it for the remainder. The stalled
-    /// connection stays open, because the server may stall for everyone and may not support ranges.
+    /// Returns the next chunk. If the server stalls, an extra range request fetches the remainder in parallel. The
+    /// stalled connection stays open, because the server may stall for everyone and may not support ranges.
     async fn next_chunk(&mut self, download: &Download, at: u64) -> Result<Option<Bytes>, Fault> {
         let is_peer = matches!(self.source, DownloadSource::Peer(_));
         let mut chunk = pin!(self.source.next_chunk(Some(&download.fetcher.services().telemetry)));
@@ -126,8 +126,8 @@ impl Transfer {
         }
     }
 
-    /// Removes the bytes that are already present from the front of `chunk`, which starts at offset `at`,
-    /// and returns their number. Fails if they differ from the file.
+    /// Removes the bytes that are already in the file from the front of `chunk`, which starts at offset `at`, and
+    /// returns their number. Fails if they differ from the bytes in the file.
     fn compare_overlap(&self, partial: &PartialObject, at: u64, chunk: &mut Bytes, host: &str) -> Result<u64, Fault> {
         let overlap = usize::try_from(self.compare_until.saturating_sub(at)).unwrap_or(usize::MAX).min(chunk.len());
         let theirs = chunk.split_to(overlap);
@@ -145,7 +145,7 @@ struct PendingWrites<'a> {
     buffer: WriteBuffer,
     /// The offset up to which readers were last notified.
     notified_until: u64,
-    shown_at: Instant,
+    notified_at: Instant,
 }
 
 impl PendingWrites<'_> {
@@ -153,7 +153,7 @@ impl PendingWrites<'_> {
         while let Some(end) = self.buffer.due_until() {
             self.write_until(end)?;
         }
-        if should_notify(self.buffer.start - self.notified_until, self.shown_at.elapsed()) {
+        if should_notify(self.buffer.start - self.notified_until, self.notified_at.elapsed()) {
             self.notify_readers();
         }
         Ok(())
@@ -167,7 +167,7 @@ impl PendingWrites<'_> {
 
     fn notify_readers(&mut self) {
         if self.notified_until < self.buffer.start {
-            (self.notified_until, self.shown_at) = (self.buffer.start, Instant::now());
+            (self.notified_until, self.notified_at) = (self.buffer.start, Instant::now());
             self.download.updates.notify_waiters();
         }
     }
@@ -217,7 +217,7 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
         return Err(Fault::internal("the download has no source"));
     };
     let request = gap_request(download, &gap, source);
-    let same_source = download.began_with(source);
+    let same_source = download.is_original_source(source);
     let (response, part) = match download.request_range(url, download.version(), &request, same_source).await {
         Err(fault) if fault.is_unreachable() => {
             return download.request_from_other_zones(&gap).await.map(from_peer).ok_or(fault);
@@ -231,7 +231,7 @@ pub(super) async fn request_gap(download: &Download, gap: Range<u64>, source: us
 /// Builds the range request for `gap` to the upstream URL with index `source`.
 pub(super) fn gap_request(download: &Download, gap: &Range<u64>, source: usize) -> resume::RangeRequest {
     let end = download.partial.total().filter(|total| gap.end != *total).map(|_| gap.end);
-    resume::range_request(download.version(), gap.start, end, download.began_with(source))
+    resume::range_request(download.version(), gap.start, end, download.is_original_source(source))
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ const BLOCK_BYTES: u64 = WRITE_MAX as u64;
 /// Maximum number of chunks in one write call.
 const PARTS_MAX: usize = 64;
 
-/// Holds the bytes from `start` to `end` in the chunks in which they arrived. It stays small, because the caller writes
-/// bytes as soon as they are due.
+/// Holds the bytes from `start` to `end` in the chunks in which they arrived. The buffer stays small, because the
+/// caller writes bytes as soon as `due_until` reports them.
 pub(super) struct WriteBuffer {
     /// Offset of the first byte that has not been written.
     pub(super) start: u64,

@@ -1,7 +1,7 @@
 //! Fetches through another zone, and downloads on behalf of one.
 //!
-//! A zone behind a thin link delegates its downloads to its parent zone, so that both zones get the content while it
-//! crosses the link once. A zone whose uplink has failed takes a detour through any zone that has an uplink of its own.
+//! A zone behind a slow link delegates its downloads to its parent zone, so that both zones get the content while it
+//! crosses the link once. A zone whose uplink has failed downloads through any zone that has its own uplink (a detour).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +55,7 @@ impl FetchRequest {
             && root::locate_top_level(&self.url).is_none()
     }
 
-    /// Describes this request for a node of another zone. See [`Delegation::is_direct`].
+    /// Builds the delegation that requests a node of another zone to perform this fetch. See [`Delegation::is_direct`].
     pub(super) fn to_delegation(&self, is_direct: bool) -> Option<Delegation> {
         let head = Head { status: StatusCode::OK, headers: self.headers.clone() };
         Some(Delegation {
@@ -92,7 +92,8 @@ impl Fetcher {
         Ok(LocalContent::Stored(entry, blob))
     }
 
-    /// Builds the fetch that a delegation describes. Returns `None` if it is invalid or does not lead to `key`.
+    /// Builds the fetch that a delegation describes. Returns `None` if the delegation is invalid or describes content
+    /// with another key than `key`.
     fn parse_delegation(&self, key: &KeyHash, delegation: &Delegation) -> Option<FetchRequest> {
         let ObjectMetadata { url, head, class, digest } = decode(key, &delegation.description)?;
         let source = Url::parse(std::str::from_utf8(&delegation.source).ok()?).ok()?;
@@ -111,7 +112,8 @@ impl Fetcher {
         (fetch.key == *key && fetch.can_be_delegated()).then_some(fetch)
     }
 
-    /// Like [`Self::fetch_from_mirrors`], but turns to another zone if upstream is unreachable or silent.
+    /// Like [`Self::fetch_from_mirrors`], but falls back to another zone if upstream is unreachable or does not
+    /// respond.
     pub(super) fn fetch_with_detour<'a>(
         &'a self,
         fetch: &'a FetchRequest,
@@ -177,8 +179,9 @@ impl Fetcher {
         None
     }
 
-    /// Records why `peer`, or else upstream, was chosen. `route` is the route that led there, if any.
-    pub(super) fn log_choice(&self, fetch: &FetchRequest, route: Option<Route>, peer: Option<NodeId>) {
+    /// Logs why `peer`, or else upstream, was chosen as the source. `route` is the route between zones, if one was
+    /// used.
+    pub(super) fn log_source_choice(&self, fetch: &FetchRequest, route: Option<Route>, peer: Option<NodeId>) {
         let Some(route) = route else {
             return match peer {
                 Some(peer) => self.log_source(

@@ -37,8 +37,8 @@ const HTML: &str = "text/html";
 /// The media type of PEP 691 for which `text/html` is an alias.
 const VERSIONED_HTML: &str = "application/vnd.pypi.simple.v1+html";
 
-/// Attempts per request. After a damaged page is removed, the second attempt can still join another request's
-/// revalidation of that page.
+/// Maximum number of attempts to serve one request for an index page. After a damaged page is removed, the second
+/// attempt can still join another request's revalidation of that page.
 const ATTEMPTS_MAX: usize = 3;
 
 /// Returns whether an installer is requesting an index page. The request headers decide, because a browser's request
@@ -75,7 +75,7 @@ pub async fn handle(proxy: &Proxy, request: &ClientRequest) -> ProxyResponse {
     reply
 }
 
-/// Relabels an HTML page for a client that accepts it only under its versioned media type.
+/// Changes the `Content-Type` of an HTML page to the PEP 691 media type, if the client does not accept `text/html`.
 fn label_html(request: &HeaderMap, response: &mut HeaderMap) {
     let accepts = |kind| accepted(request).any(|accepted| accepted == kind);
     let parameters = response.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.strip_prefix(HTML));
@@ -98,7 +98,8 @@ async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fa
     Err(Fault::internal("The cached page was removed while this request was being handled. Try again."))
 }
 
-/// Returns `None` if the cached page was removed during the attempt, and `Corrupt` if it was damaged.
+/// Makes one attempt to serve an index page. Returns `None` if the cached page was removed during the attempt, and
+/// fails with `Corrupt` if it was damaged.
 async fn attempt(proxy: &Proxy, request: &ClientRequest) -> Result<Option<ProxyResponse>, Fault> {
     let form = page_format(&request.headers).unwrap_or(HTML);
     // The JSON and HTML pages are cached separately, so that neither replaces the other.

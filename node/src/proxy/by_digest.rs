@@ -11,8 +11,8 @@ use super::{ClientRequest, Proxy, ProxyResponse};
 use crate::family::classify;
 use crate::rules::carries_credentials;
 
-/// How long a request waits for a download of the same digest from another URL before it starts its own. The local
-/// proxy on clients gives up on a node after five seconds of silence.
+/// How long a request waits for a download of the same digest from another URL before starting a separate download. The
+/// local proxy on clients gives up on a node after five seconds of silence.
 const OTHER_DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Proxy {

@@ -16,7 +16,7 @@ use crate::repository::ResolvedUrl;
 use crate::rules::quirks::urls_in_parent_dirs;
 use crate::telemetry::Outcome;
 
-/// Timeout for checking whether a mirror has the same package. After it, the package is downloaded.
+/// Timeout for checking whether a mirror has the same package. If the check times out, the package is downloaded.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Joins a repository's URL and a path outside it, so that the key matches that of a client that does not normalise
@@ -35,8 +35,8 @@ impl Proxy {
         (!sources.is_empty()).then_some(ResolvedUrl { key, sources })
     }
 
-    /// Returns the content that the client's metadata lists for a package from an unknown mirror, if that is
-    /// unambiguous.
+    /// For a package from an unknown mirror, returns the content that the client's metadata lists under the same path.
+    /// Returns `None` if the metadata lists no digest for the path, or several different digests.
     pub(super) fn expected_by_path(
         &self,
         request: &ClientRequest,

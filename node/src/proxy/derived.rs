@@ -1,4 +1,4 @@
-//! Names of the cache entries that the node derives from a URL. These names are never requested from upstream.
+//! The names of cache entries that the node derives from a URL. These names are never requested from upstream.
 
 use crate::content::Url;
 use crate::family::{RegistryPath, ResourceKind};
@@ -16,7 +16,7 @@ pub(crate) enum DerivedEntry {
 }
 
 impl DerivedEntry {
-    /// Returns the entries that can exist for `url`. A purge of `url` must remove them too.
+    /// Returns the derived entries that can exist for `url`. A purge of `url` must remove them too.
     pub(super) fn all_for(url: &Url) -> &'static [Self] {
         match RegistryPath::parse(url.path()) {
             _ if url.query().is_some() => &[],

@@ -155,7 +155,8 @@ pub struct FastPathEntry {
     hot: Weak<HotObject>,
     /// Counts the requests for this content.
     tally: Arc<RequestTally>,
-    /// The metadata epoch in which the entry was created. The entry is invalid in any other epoch.
+    /// The value of `Generations::epoch` when this entry was created. That counter increases whenever an expected
+    /// checksum may have changed, which invalidates the entry.
     epoch: u64,
     /// The freshness state of the object. Its age is recomputed for each request.
     freshness: FreshnessState,
@@ -180,11 +181,13 @@ pub struct FastPathHit {
 
 impl Proxy {
     /// Looks a request up in the fast path. Returns `None` if there is no entry or the entry is no longer fresh, or if
-    /// `client` may have other metadata than this node.
+    /// `client` has just come from another node and may therefore have different metadata.
     pub fn fast_path_hit(&self, line: RequestLineRef<'_>, client: IpAddr, now: Timestamp) -> Option<FastPathHit> {
         let entry = self.fast_path_entries.get(&line)?;
         let hot = entry.hot.upgrade()?;
-        if entry.epoch != self.services().options.generations.epoch() || self.snapshots.has_just_arrived(client, now) {
+        if entry.epoch != self.services().options.generations.epoch()
+            || self.snapshots.came_from_other_node(client, now)
+        {
             return None;
         }
         let unconfirmed_for = now.since(hot.entry.confirmed_at());
@@ -226,7 +229,7 @@ impl Proxy {
         let (ResponseContent::Stored(_, segments), Some(line)) = (&reply.content, &request.line) else { return };
         let whole = *segments == Segments::whole(Some(hot.entry.size)) && reply.status == StatusCode::OK;
         // Exclude mutable metadata, whose version depends on the client, and installer files, which depend on the
-        // current checksum list.
+        // installer tree's current checksum list.
         let is_for_all = matches!(wanted.class, Class::Package | Class::ImmutableMetadata)
             && !classify(&request.key).is_installer
             && !wanted.may_change();

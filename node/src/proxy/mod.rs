@@ -89,8 +89,8 @@ impl ClientRequest {
         }
     }
 
-    /// Returns this request without `Range`, unless it has `If-Range`. This is for content that upstream has not
-    /// revalidated, where a range may not fit the bytes that the client already has.
+    /// Returns this request without `Range`, unless it has `If-Range`. Used for content that upstream has not
+    /// revalidated, because a range could then belong to another version than the bytes that the client already has.
     fn without_bare_range(&self) -> Self {
         let mut request = self.clone();
         if !request.headers.contains_key(IF_RANGE) {
@@ -196,7 +196,8 @@ impl Proxy {
         }
     }
 
-    /// Serves a package whose checksum every source has contradicted (see [`ChecksumDecision::Disputed`]).
+    /// Serves a package for which no source has content with the expected checksum (see
+    /// [`ChecksumDecision::Disputed`]).
     async fn serve_disputed(
         &self,
         request: &ClientRequest,
@@ -366,7 +367,7 @@ impl Proxy {
             let found = if cached.is_some() { cached } else { self.look_up_cached(request, expected).await };
             match found {
                 Some((entry, blob)) => Ok(self.stored_response(request, entry, blob, outcome)),
-                // It has been evicted or purged since.
+                // The object has been evicted or purged since the fetch.
                 None => self.pass_through_unshared(request, expected).await,
             }
         };
@@ -406,7 +407,8 @@ impl Proxy {
         }
     }
 
-    /// Returns whether `fetched` would serve an unconfirmed copy of another build than the client's metadata lists.
+    /// Returns whether `fetched` would serve a copy that upstream has not revalidated and whose digest differs from the
+    /// one in the client's metadata.
     async fn contradicts_client(
         &self,
         request: &ClientRequest,

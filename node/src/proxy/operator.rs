@@ -47,7 +47,8 @@ impl Proxy {
     }
 
     /// Returns whether `key` could be served without upstream: from the cache, a running download or a peer. Peers are
-    /// looked up in their inventories without being contacted, which is wrong about once in a few thousand lookups.
+    /// not contacted; their inventories are searched instead, which gives a wrong result about once in a few thousand
+    /// lookups.
     pub async fn has_object(&self, key: &Url) -> bool {
         let classified = classify(key);
         if !classified.class.is_repository_content() {
@@ -82,8 +83,8 @@ impl Proxy {
         Ok(PurgeSummary { forgotten: here + others.objects, here, nodes, unanswered })
     }
 
-    /// Returns the keys of a URL, of the entries derived from it, and of its content as far as the cache or the
-    /// repository's metadata identifies that.
+    /// Returns the keys to purge for a URL: the URL's own key, the keys of the entries derived from it, and the key of
+    /// its digest, if the cache or the repository's metadata has that digest.
     pub(super) async fn keys_of(&self, url: &Url) -> Result<PurgeTarget, Fault> {
         let derived = DerivedEntry::all_for(url).iter().filter_map(|entry| entry.url_for(url).ok());
         let mut keys: BTreeSet<_> = derived.map(|name| name.key_hash()).collect();

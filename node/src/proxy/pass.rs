@@ -63,8 +63,8 @@ impl Proxy {
         .boxed()
     }
 
-    /// Passes repository content on without storing it. Content with an expected digest is still verified, and resumed
-    /// after a failure. Anything else is forwarded as upstream sent it.
+    /// Passes repository content through without caching it. Content with an expected digest is still verified, and
+    /// resumed after a failure. Anything else is forwarded as upstream sent it.
     pub(super) fn unstored_response(
         &self,
         request: &ClientRequest,

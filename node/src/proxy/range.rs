@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_and_ranges_come_in_order() {
+    fn segments_yield_text_and_ranges_in_order() {
         let text = |t: &'static str| Segment::Text(Bytes::from_static(t.as_bytes()));
         let mut s =
             Segments::multipart([text("a"), Segment::Data(5..12), text("bc"), Segment::Data(20..21), text("d")]);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_length_is_open_ended() {
+    fn content_of_unknown_length_gives_open_ended_range() {
         let mut s = Segments::whole(None);
         assert_eq!((s.next_data_range(10), s.remaining(), s.open_ended()), (Some(0..10), None, true));
         s.advance(10);

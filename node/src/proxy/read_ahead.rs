@@ -15,20 +15,21 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{ProxyResponse, ResponseContent};
 use crate::fetch::Download;
 
-/// The number of files that the node reads ahead at the same time. It is lower than the limit on package connections to
-/// one host, so that read-ahead leaves connections for requests that clients are waiting for.
+/// Maximum number of files that the node reads ahead at the same time. This is lower than the limit on package
+/// connections to one host, so that read-ahead leaves connections for requests that clients are waiting for.
 const SLOTS_MAX: usize = 18;
 
-/// The size of a new window. With the current request, this matches the ten requests that apt has in flight by itself.
+/// The initial size of a read-ahead window. Together with the current request, this matches the ten requests that apt
+/// pipelines.
 const WINDOW_INITIAL: usize = 9;
 
-/// The size of the window on a full link: the current file and the next one.
+/// The size of the read-ahead window on a saturated link: the current file and the next one.
 const WINDOW_ON_FULL_LINK: usize = 2;
 
 /// A body that takes longer than this to arrive is limited by bandwidth rather than by round trips.
 const SLOW_BODY: Duration = Duration::from_secs(2);
 
-/// What one request that was read ahead has shown about the link.
+/// The result of one read-ahead request, which is used to adjust the size of the read-ahead window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WindowFeedback {
     /// Nothing was downloaded.
@@ -72,7 +73,7 @@ impl ReadAheadWindow {
     }
 }
 
-/// The node-wide limit on read-ahead. Slots are granted in the order of the requests for them.
+/// The node-wide limit on read-ahead. Slots are granted first come, first served.
 pub struct ReadAheadSlots {
     free: Arc<Semaphore>,
     /// The slots in use, by request target. Clients that queue the same file share its download, and so its slot.
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn same_file_shares_a_slot_and_others_wait_in_order() {
+    async fn same_file_shares_read_ahead_slot_and_other_files_wait_in_order() {
         let slots = ReadAheadSlots::default();
         let acquire = |name: usize| slots.acquire(name.to_string()).boxed();
         let mut taken: Vec<_> = (0..SLOTS_MAX).map(|name| acquire(name).now_or_never().unwrap()).collect();

@@ -92,8 +92,8 @@ impl ProxyResponse {
         reply
     }
 
-    /// Replaces an error other than 404 or 410 with a redirect to `url`, because the server may give the client what it
-    /// refuses the node.
+    /// Replaces an error other than 404 or 410 with a redirect to `url`, because a server that refuses the node may
+    /// still serve the client.
     pub fn or_redirect_to_upstream(self, url: &Url) -> Self {
         let is_error = self.status.is_client_error() || self.status.is_server_error();
         let is_final = matches!(self.status, StatusCode::NOT_FOUND | StatusCode::GONE);

@@ -1,4 +1,4 @@
-//! Selects the part of a content that a client gets: everything, ranges, or a 304.
+//! Selects the part of the content that a client gets: everything, some ranges, or nothing (304).
 
 use std::sync::Arc;
 
@@ -114,7 +114,7 @@ impl Proxy {
         let is_current = !expected.may_change() && !directives.revalidate;
         if may_be_told
             && is_current
-            && let Some(reply) = self.head_from_site(request, expected, Outcome::PeerHit).await
+            && let Some(reply) = self.head_response_from_peer(request, expected, Outcome::PeerHit).await
         {
             return Ok(reply);
         }
@@ -123,11 +123,11 @@ impl Proxy {
             return passed;
         }
         // Upstream is unavailable, so fall back to a peer's possibly stale headers.
-        self.head_from_site(request, expected, Outcome::Stale).await.map_or(passed, Ok)
+        self.head_response_from_peer(request, expected, Outcome::Stale).await.map_or(passed, Ok)
     }
 
     /// Builds the response to a HEAD request from a peer's offer.
-    async fn head_from_site(
+    async fn head_response_from_peer(
         &self,
         request: &ClientRequest,
         expected: &ExpectedContent,
@@ -223,7 +223,7 @@ mod tests {
     use crate::content::Url;
 
     #[test]
-    fn several_ranges_have_one_content_type() {
+    fn multi_range_response_has_one_content_type_header() {
         let url = Url::parse("http://example.org/a.deb").unwrap();
         let request = ClientRequest {
             method: Method::GET,

@@ -75,8 +75,8 @@ impl Proxy {
                 }
                 return Ok(reply);
             }
-            // Pass the request through if it cannot be shared. Do the same while an unsuitable download is running,
-            // because a second one could not be cached.
+            // Pass the request through if its response cannot be shared. Do the same while a download that this request
+            // cannot use is running, because a second download could not be cached.
             let wanted = cached.is_some() || !rules::is_conditional_or_partial(&request.headers);
             let may_fetch =
                 !fetch.sources.is_empty() && wanted && !Directives::from_headers(&request.headers).has("no-store");

@@ -18,9 +18,11 @@ pub enum Target {
     /// `GET /NAME/path` for a configured repository. `rest` starts with a slash.
     Repo { name: String, rest: String },
     /// A path and query that starts with neither a repository name nor a qualified host name. It may be a file outside
-    /// a repository, such as `/NAME/../pool/a.rpm` after the client has normalised it. Otherwise see [`at_short_name`].
+    /// a repository, such as `/NAME/../pool/a.rpm` after the client has normalised it. Otherwise it starts with an
+    /// unqualified host name; see [`at_short_name`].
     AboveRepo(String),
-    /// A path and query under `/v2/`. It addresses the container registry mirror, unless it resolves like `AboveRepo`.
+    /// A path and query under `/v2/`. It addresses the container registry mirror, unless it is a file outside a
+    /// repository, as for `AboveRepo`.
     Registry(String),
     /// `GET /-/list/SCHEME/HOST/PATH/-/rest?QUERY` for the repository whose mirror list is at
     /// `SCHEME://HOST/PATH?QUERY`. `rest` starts with a slash, and is just `/` in a request for the mirror list itself.
@@ -320,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_host_name_gets_only_pages_for_programs() {
+    fn unknown_host_name_can_request_only_machine_endpoints() {
         let by_name = |path: &str| parse("GET", path, &["lab1.example.org:3142"]);
         for path in ["/-/health", "/-/metrics?x", "/-/clients", "/-/proxy.pac", "/-/mirrors/example.org/debian.txt"] {
             assert_eq!(by_name(path), Ok(Target::Own(path.to_owned())));

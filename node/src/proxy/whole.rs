@@ -1,4 +1,4 @@
-//! Reads a content to its end before the response begins. Manifests and index pages are read this way, because their
+//! Reads content to its end before the response begins. Manifests and index pages are read this way, because their
 //! clients do not recover from a response that is interrupted.
 
 use std::sync::Arc;

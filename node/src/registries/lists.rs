@@ -1,5 +1,5 @@
-//! Lists of tags and referrers. They pass through uncached, and their links to further pages are rewritten so that they
-//! lead to the same registry through this node.
+//! Serves a registry's lists of tags and referrers. They pass through uncached, and their links to further pages are
+//! rewritten so that they lead to the same registry through this node.
 
 use http::HeaderValue;
 use http::header::{Entry, LINK};
@@ -11,7 +11,7 @@ use crate::fault::Fault;
 use crate::proxy::{ClientRequest, Proxy, ProxyResponse};
 use crate::upstream::resolve_reference;
 
-/// Returns one page of a list.
+/// Returns one page of a registry's list of tags or referrers.
 pub(super) async fn get(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
     let mut reply = proxy.pass_through_unshared(request, &classify(&request.url).expected_content()).await?;
     if let Entry::Occupied(mut links) = reply.headers.entry(LINK) {
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_to_further_pages_name_their_registry() {
+    fn rewritten_pagination_links_include_the_registry_host() {
         let base = Url::parse("https://example.org/v2/a/tags/list?n=2").unwrap();
         let next = r#"</v2/a/tags/list?last=b&n=2&ns=example.org>; rel="next""#;
         for (header, expected) in [

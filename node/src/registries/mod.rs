@@ -3,8 +3,9 @@
 //! upstream on every request (`tags.rs`).
 //!
 //! A failure is reported as 404, with the reason as text. Clients then fall back to the registry itself, with their own
-//! credentials; some do not after any other status, and none does after an interrupted response. The exception is a 429
-//! for a blob, which is passed on: podman falls back only for the first manifest of a pull, but retries after a 429.
+//! credentials. Some clients do not fall back after any other status, and none falls back after an interrupted
+//! response. The exception is a 429 for a blob, which is passed through: podman falls back only for the first manifest
+//! of a pull, but retries after a 429.
 
 mod lists;
 mod manifest;
@@ -34,7 +35,7 @@ pub fn version_check_response() -> ProxyResponse {
     reply
 }
 
-/// Handles a request for a manifest, blob or list in a registry.
+/// Handles a registry request for a manifest, a blob, or a list of tags or referrers.
 pub async fn handle(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
     if request.method != Method::GET && request.method != Method::HEAD {
         let mut reply = error_response(
@@ -70,7 +71,7 @@ pub async fn handle(proxy: &Proxy, request: ClientRequest) -> ProxyResponse {
     not_found(&url, reply)
 }
 
-/// Passes a registry's 429 on, with the time after which the client can retry.
+/// Builds a 429 response for the client from a registry's 429, keeping its `Retry-After` header.
 fn rate_limited(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
     let mut limited =
         error_response(reply.status, "TOOMANYREQUESTS", &format!("{} responded with 429", url.authority()));
@@ -78,7 +79,7 @@ fn rate_limited(url: &Url, reply: &ProxyResponse) -> ProxyResponse {
     limited
 }
 
-/// Synchronises a registry's rate limit backoff with the other nodes, because they share one public address.
+/// Synchronises a registry's rate limit backoff with the other nodes, because all nodes share one public IP address.
 fn share_rate_limit(proxy: &Proxy, url: &Url) {
     let (upstreams, site, registry) = (&proxy.services().upstreams, &proxy.services().site, registry_key(url));
     let (here, elsewhere) = (upstreams.remaining_backoff(url), site.remaining_backoff(&registry));

@@ -21,7 +21,7 @@ use crate::telemetry::Outcome;
 use crate::upstream::{Request, UpstreamResponse};
 
 /// How long to wait for the registry if the tag's last manifest is cached.
-const SERVE_LAST_AFTER: Duration = Duration::from_secs(5);
+const TAG_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the manifest that a tag currently points to.
 pub(super) async fn serve_manifest(proxy: &Proxy, request: &ClientRequest) -> Result<ProxyResponse, Fault> {
@@ -66,7 +66,8 @@ pub(super) async fn serve_manifest(proxy: &Proxy, request: &ClientRequest) -> Re
     Ok(reply)
 }
 
-/// Sends a HEAD request for the tag. With `has_last`, fails fast if the registry is slow or down.
+/// Sends a HEAD request for the tag. If the tag's last manifest is cached (`has_last`), fails fast when the registry is
+/// slow or down.
 async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bool) -> Result<UpstreamResponse, Fault> {
     let mut headers = node_request_headers();
     headers.extend(proxy.services().hops.forwarded_headers(&client_request.headers));
@@ -83,8 +84,8 @@ async fn resolve_tag(proxy: &Proxy, client_request: &ClientRequest, has_last: bo
     if let Some(fault) = upstreams.outage_fault(&client_request.url) {
         return Err(fault);
     }
-    tokio::time::timeout(SERVE_LAST_AFTER, upstreams.fetch(request)).await.unwrap_or_else(|_| {
-        let waited_ms = u64::try_from(SERVE_LAST_AFTER.as_millis()).unwrap_or(u64::MAX);
+    tokio::time::timeout(TAG_LOOKUP_TIMEOUT, upstreams.fetch(request)).await.unwrap_or_else(|_| {
+        let waited_ms = u64::try_from(TAG_LOOKUP_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         Err(Fault::new(Cause::NoResponse { host: client_request.url.host().into(), waited_ms }))
     })
 }

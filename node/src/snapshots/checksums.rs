@@ -26,22 +26,22 @@ pub(crate) enum ServedMetadata<'a> {
     PassedThrough,
 }
 
-/// What to serve after upstream has contradicted an expected checksum.
+/// What to serve after upstream has sent content that does not match the expected checksum.
 pub(crate) enum ChecksumDecision {
     /// The newest known checksum is enforced.
     Enforced(ExpectedContent),
-    /// Every source contradicts the newest known checksum. The client gets what upstream sends, as it would without a
-    /// node, but only content that matches is stored, because the rest may have been damaged in transit.
+    /// No source has content that matches the newest known checksum. The client gets what upstream sends, as it would
+    /// without a node. Mismatching content is not cached, because it may have been damaged in transit.
     Disputed(ExpectedContent),
 }
 
-/// How long a request for an installer file waits for the checksum list, which is small. After that, the checksums that
-/// are already known apply.
+/// How long a request for an installer file waits for the installer tree's checksum list, which is small. After the
+/// timeout, the checksums that are already known apply.
 const CHECKSUM_FILE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a package request waits for the revalidation of top-level metadata. The revalidation continues after the
 /// timeout.
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(2);
+const REVALIDATION_WAIT: Duration = Duration::from_secs(2);
 
 impl Snapshots {
     /// Returns the content that a client expects at `url`, whose classification is `classification`. This is the
@@ -63,8 +63,9 @@ impl Snapshots {
         if expected.class.is_repository_content()
             && (classification.digest.is_none() || classification.may_be_misnamed())
         {
-            // Other clients at the same address may have different indexes. For a package, metadata recorded only by
-            // address therefore applies only if the current generation does not list the package.
+            // Other clients at the same IP address may have different package indexes. For a package, metadata that is
+            // recorded only for the client's address therefore applies only if the current generation does not list the
+            // package.
             let mut checksum = if is_package { generations.expected_checksum(url, of_connection).await } else { None };
             if checksum.is_none() && (!is_package || generations.top_level_of(url).is_none()) {
                 checksum = generations.expected_checksum(url, of_client).await;
@@ -116,7 +117,7 @@ impl Snapshots {
             && self.services().find_stored(url, expected).await.is_none()
     }
 
-    /// Looks up the checksum again after upstream's content did not match `with_checksum`. `classification` is the
+    /// Looks up the checksum again after upstream's content did not match `original`. `classification` is the
     /// classification of the URL alone.
     ///
     /// If the newest known checksum is contradicted too, the top-level metadata is revalidated. The content is disputed
@@ -151,8 +152,8 @@ impl Snapshots {
             }
             current = newest;
         }
-        // The generation recorded for the client lists different content. Drop the record, because the client may have
-        // fetched a newer generation elsewhere.
+        // The generation recorded for the client lists different content. Forget which generation the client has,
+        // because the client may have fetched a newer one elsewhere.
         if current.digest() != original.digest()
             && let Some((client, top_level)) = client.zip(generations.top_level_of(url))
         {
@@ -161,8 +162,8 @@ impl Snapshots {
         ChecksumDecision::Enforced(current)
     }
 
-    /// Returns the digest that the client's metadata lists for a package, if `expected` does not enforce one. A copy
-    /// that upstream has not confirmed must not be served against this digest.
+    /// Returns the digest that the client's metadata lists for a package, if `expected` has no digest. A copy with a
+    /// different digest must not be served unless upstream has revalidated it.
     pub(crate) async fn unenforced_digest(
         &self,
         url: &Url,
@@ -187,7 +188,7 @@ impl Snapshots {
         inherited: &Inherited,
     ) {
         if classified.is_installer {
-            return self.update_digest(url, classified).await;
+            return self.refresh_installer_checksums(url, classified).await;
         }
         let is_followed = classified.class == Class::Package;
         let Some(client) = client.filter(|_| is_followed) else { return };
@@ -202,21 +203,21 @@ impl Snapshots {
         let directives = RequestDirectives { revalidate: *inherited == Inherited::Unavailable, ..Default::default() };
         let following = tasks::spawn("follow", async move {
             let mut revalidation = pin!(snapshots.revalidate(&top_level, directives));
-            let answered = timeout(FOLLOW_TIMEOUT, &mut revalidation).await;
+            let answered = timeout(REVALIDATION_WAIT, &mut revalidation).await;
             snapshots.state.refreshes.end(&top_level, answered == Ok(true), snapshots.services().clock.now());
             if answered.is_err() {
                 revalidation.await;
             }
         });
         if !is_silent {
-            let _ = timeout(FOLLOW_TIMEOUT, following).await;
+            let _ = timeout(REVALIDATION_WAIT, following).await;
         }
     }
 
     /// Revalidates the checksum list for an installer file. The node has to fetch the list itself, because firmware and
-    /// boot loaders request kernels and images without it. If no list is known and the file is not cached yet, the
-    /// default list of the installer tree is tried.
-    async fn update_digest(&self, url: &Url, classified: &Classification) {
+    /// boot loaders request kernels and images but never the list. If no list is known and the file is not cached yet,
+    /// the installer tree's default checksum list is tried.
+    async fn refresh_installer_checksums(&self, url: &Url, classified: &Classification) {
         let (fetcher, generations) = (&self.fetcher, &self.services().options.generations);
         let mut package_index = generations.top_level_of(url);
         if package_index.is_none()
@@ -228,7 +229,7 @@ impl Snapshots {
         // After a timeout the fetch continues, so that the next request can use its result.
         let answered =
             timeout(CHECKSUM_FILE_TIMEOUT, self.revalidate(&package_index, RequestDirectives::default())).await.is_ok();
-        // If upstream has removed the list, its checksums no longer apply.
+        // If upstream has removed the checksum list, its checksums no longer apply.
         if answered
             && generations.has_top_level(&package_index)
             && fetcher
@@ -250,8 +251,8 @@ impl Snapshots {
         classification.max().map(|(_, name)| name)
     }
 
-    /// Records that a client received or revalidated top-level metadata, because it will next request the files listed
-    /// there.
+    /// Records that a client received or revalidated top-level metadata, because the client will next request the files
+    /// listed there.
     pub(crate) fn record_served(&self, client: Option<ClientConnection>, url: &Url, top_level: ServedMetadata<'_>) {
         let Some(client) = client.filter(|_| root::locate_top_level(url).is_some()) else { return };
         let now = self.services().clock.now();

@@ -35,7 +35,8 @@ impl ClientConnection {
         Self { address, connection: Some(NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed)) }
     }
 
-    /// Creates the identity of a client on whose behalf another node asks. No metadata is ever served under it.
+    /// Creates the identity of a client for which another node requests a checksum. No metadata is ever served to this
+    /// identity.
     pub(super) fn at_another_node(address: IpAddr) -> Self {
         Self { address, connection: Some(u64::MAX) }
     }
@@ -55,8 +56,8 @@ impl ClientConnection {
     }
 }
 
-/// The version of top-level metadata that each client last received. It is recorded by address and also by connection,
-/// because package managers request related files on one connection.
+/// The version of top-level metadata that each client last received. The version is recorded by the client's IP address
+/// and also by connection, because package managers request related files on one connection.
 pub(super) struct ClientGenerations(Cache<(ClientConnection, KeyHash), (ContentId, Timestamp)>);
 
 impl ClientGenerations {
@@ -80,12 +81,13 @@ impl ClientGenerations {
         self.0.get(&(client, top_level.key_hash())).map(|(object, _)| object)
     }
 
-    /// Returns when `top_level` was last served to this address.
+    /// Returns when `top_level` was last served to a client at this IP address.
     pub(super) fn served_at(&self, address: IpAddr, top_level: &Url) -> Option<Timestamp> {
         self.0.get(&(ClientConnection { address, connection: None }, top_level.key_hash())).map(|(_, at)| at)
     }
 
-    /// Returns the version of `top_level` that the client last received on this connection, or else at its address.
+    /// Returns the version of `top_level` that the client last received on this connection, or else on any connection
+    /// from its IP address.
     pub(super) fn get(&self, client: ClientConnection, top_level: &Url) -> Option<ContentId> {
         self.for_connection(client, top_level).or_else(|| self.for_connection(client.without_connection(), top_level))
     }
@@ -100,7 +102,7 @@ pub(super) struct TopLevelRefreshes {
 }
 
 /// Minimum interval between revalidations on behalf of one connection.
-const FOLLOW_INTERVAL: Duration = Duration::from_secs(60);
+const REVALIDATION_INTERVAL: Duration = Duration::from_secs(60);
 
 type LastRefresh = Option<Timestamp>;
 
@@ -122,7 +124,7 @@ impl TopLevelRefreshes {
             .requested_at
             .get_or_insert_with(&(client, top_level.key_hash()), || Ok::<_, Infallible>(Arc::default()));
         let mut last = last.lock_owned().await;
-        if last.is_some_and(|last| now.since(last) < FOLLOW_INTERVAL) {
+        if last.is_some_and(|last| now.since(last) < REVALIDATION_INTERVAL) {
             return None;
         }
         *last = Some(now);
@@ -140,7 +142,7 @@ impl TopLevelRefreshes {
     /// Returns whether a recent revalidation got no response. Later requests then skip the wait, which matters because
     /// debootstrap opens a connection for each package.
     pub(super) fn is_unresponsive(&self, top_level: &Url, now: Timestamp) -> bool {
-        self.silent.get(&top_level.key_hash()).is_some_and(|last| now.since(last) < FOLLOW_INTERVAL)
+        self.silent.get(&top_level.key_hash()).is_some_and(|last| now.since(last) < REVALIDATION_INTERVAL)
     }
 }
 

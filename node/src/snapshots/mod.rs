@@ -38,7 +38,7 @@ pub use previous_node::CHECKSUM_QUERY;
 pub(crate) use previous_node::Inherited;
 
 /// Maximum number of top-level metadata files whose successful signature check is remembered.
-const TRUSTED_MAX: usize = 4096;
+const VERIFIED_SIGNATURES_MAX: usize = 4096;
 
 /// How long a metalink request waits for upstream to revalidate the file that the metalink describes.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,7 +74,7 @@ impl Snapshots {
             client_generations: ClientGenerations::new(),
             previous_nodes: PreviousNodes::new(),
             refreshes: TopLevelRefreshes::new(),
-            trusted: Cache::new(TRUSTED_MAX),
+            trusted: Cache::new(VERIFIED_SIGNATURES_MAX),
             verification_slots: Semaphore::new(VERIFICATIONS_MAX),
         });
         Self { fetcher, state }

@@ -1,9 +1,9 @@
 //! Keeps a client's packages consistent with its metadata when the client changes nodes.
 //!
 //! A client can update its metadata through one node and install through another, which may have another generation of
-//! the repository or none at all. Each request for the node list therefore names the node that the client used last.
-//! Until the client updates a repository here, this node asks that node for the checksum of each package, and so serves
-//! the same content as that node would.
+//! the repository or none at all. A client's request for the node list therefore names the node that the client used
+//! last. Until the client updates a repository here, this node queries that previous node for the checksum of each
+//! package, and so serves the same content as the previous node would.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,23 +25,25 @@ pub const CHECKSUM_QUERY: &str = "checksum ";
 
 /// The maximum number of remembered clients.
 const MAX_CLIENTS: usize = 16 * 1024;
-/// How long the previous node is asked. After that, any metadata that this node had is due for revalidation anyway.
+/// How long a client's previous node is queried for checksums. After that, any metadata that this node had is due for
+/// revalidation anyway.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
-/// The timeout for a query. It allows the other node to revalidate its metadata first.
+/// The timeout for a checksum query. It is long enough for the other node to revalidate its metadata first.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a query is forwarded, for a client that has changed nodes more than once since its update.
+/// Maximum number of times that a checksum query is forwarded, for a client that has changed nodes more than once since
+/// its last metadata update.
 const MAX_FORWARDS: u8 = 2;
 
-/// The node that each client used before this one.
+/// The node that each client used before it changed to this node.
 pub(super) struct PreviousNodes(Cache<IpAddr, Arc<PreviousNode>>);
 
 struct PreviousNode {
     node: NodeId,
-    /// When the client last named that node.
+    /// When the client last reported `node` as its previous node.
     named_at: Timestamp,
-    /// Whether the client has received any top-level metadata from this node since then.
+    /// Whether the client has received any top-level metadata from this node since `named_at`.
     has_updated: AtomicBool,
-    /// Whether a query has failed. Further packages then do not wait for that node.
+    /// Whether a checksum query has failed. Further package requests then do not wait for the previous node.
     has_failed: AtomicBool,
 }
 
@@ -60,14 +62,14 @@ struct ChecksumReport {
     updated_ago: Option<Duration>,
 }
 
-/// What the client's previous node knows about a package.
+/// The result of querying a client's previous node for the checksum of a package.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Inherited {
-    /// The client has not changed nodes, or this node knows its metadata at least as well.
+    /// The client has not changed nodes, or the previous node has no more recent information than this node.
     Nothing,
-    /// The checksum that applies, and how long ago the client received the metadata with it.
+    /// The checksum that applies, and how long ago the client received the metadata that lists it.
     Checksum(ExpectedChecksum, Option<Duration>),
-    /// That node does not respond, so the client may have newer metadata than this node.
+    /// The previous node does not respond, so the client may have newer metadata than this node.
     Unavailable,
 }
 
@@ -100,12 +102,13 @@ impl Snapshots {
     }
 
     /// Returns whether `client` has come from another node and has not updated any repository here since.
-    pub(crate) fn has_just_arrived(&self, client: IpAddr, now: Timestamp) -> bool {
+    pub(crate) fn came_from_other_node(&self, client: IpAddr, now: Timestamp) -> bool {
         let previous = self.state.previous_nodes.get(client, now);
         previous.is_some_and(|previous| !previous.has_updated.load(Ordering::Relaxed))
     }
 
-    /// Asks the client's previous node about the file at `url`, if that is necessary.
+    /// Queries the client's previous node for the checksum of the file at `url`, if the client has changed nodes and
+    /// the checksum depends on its metadata.
     pub(crate) async fn inherited_checksum(
         &self,
         url: &Url,
@@ -164,7 +167,7 @@ impl Snapshots {
         serde_json::to_string(&report).ok()
     }
 
-    /// Returns when the client last received the top-level metadata that lists `url` from this node.
+    /// Returns when this node last served the client the top-level metadata that lists `url`.
     fn updated_at(&self, url: &Url, client: IpAddr) -> Option<Timestamp> {
         self.state.client_generations.served_at(client, &self.services().options.generations.top_level_of(url)?)
     }
@@ -175,8 +178,8 @@ fn depends_on_metadata(classification: &Classification) -> bool {
     classification.class == Class::Package && classification.digest.is_none() && !classification.is_installer
 }
 
-/// Decides whose checksum applies: that of the node through which the client updated last. `updated_ago` is how long
-/// ago it did so through this node.
+/// Returns the previous node's checksum if the client updated its metadata there more recently, or if this node's
+/// metadata does not list the package. `updated_ago` is the time since the client updated through this node.
 fn inherit(report: ChecksumReport, is_listed_here: bool, updated_ago: Option<Duration>) -> Inherited {
     let is_more_recent = report.updated_ago.is_some_and(|there| updated_ago.is_none_or(|here| there < here));
     match report.checksum {

@@ -146,9 +146,9 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Returns the signature for the client's version of `top_level`, if it is known. The signature of the current
-    /// version is revalidated with `fetch`, because upstream may publish it late or replace it. That of an older
-    /// version is served from the cache.
+    /// Returns the signature for the client's version of `top_level`, if that version is known. The signature of the
+    /// current version is revalidated with `fetch`, because upstream may publish it late or replace it. The signature
+    /// of an older version is served from the cache.
     pub(crate) async fn find_signature(
         &self,
         top_level: &Url,

@@ -98,7 +98,7 @@ impl Snapshots {
         self.switch_generation(&fetch, *next).await
     }
 
-    /// Downloads the top-level metadata `next` and switches to its generation.
+    /// Downloads the new top-level metadata `next` and switches the repository to that generation.
     async fn switch_generation(&self, fetch: &FetchRequest, next: NewTopLevel) -> FetchOutcome {
         let NewTopLevel { mut download, from, mut lease } = next;
         // Use a temporary key so that the old version stays available. The new version is parsed once its generation is
@@ -125,8 +125,8 @@ impl Snapshots {
         fetched
     }
 
-    /// Switches to new top-level metadata. If the store cannot take it, clients get it unstored, because they would
-    /// otherwise see no updates for as long as the disk is full.
+    /// Switches to new top-level metadata. If the store cannot cache the metadata, it is passed through, because
+    /// clients would otherwise see no updates for as long as the disk is full.
     async fn store_or_pass_through(
         &self,
         fetch: &FetchRequest,
@@ -236,8 +236,8 @@ impl Snapshots {
                 Ok(Ok(())) => continue,
                 Ok(Err(hold_back_reason)) => {
                     let hold_back_reason = if is_list { hold_back_reason } else { HoldBackReason::Optional };
-                    // A file that one generation lacks is likely to be missing from the next too, so the wait restarts
-                    // only after a complete generation.
+                    // A file that is missing from one generation is likely to be missing from the next too, so the
+                    // hold-back period restarts only after a complete generation.
                     let since = if hold_back_reason == HoldBackReason::Unfinished {
                         cached.confirmed_at()
                     } else {
@@ -271,7 +271,7 @@ impl Snapshots {
     ) -> Result<(), HoldBackReason> {
         let fetcher = &self.fetcher;
         let expected = classify(&listed.url).expected_content().with_checksum(&listed.checksum);
-        // A peer that has the top-level metadata also has this file, even if the catalogue does not show that yet.
+        // A peer that has the top-level metadata also has this file, even if the peer has not announced the file yet.
         if let (MetadataSource::Peer(peer), Some(key)) = (from, listed.checksum.digest.content_key()) {
             fetcher.copy_from_peer(key, *peer).await;
         }
@@ -292,7 +292,7 @@ impl Snapshots {
                 }
                 HoldBackReason::Unfinished
             }
-            // Upstream has the file, and clients will get it unstored.
+            // Upstream has the file, and it will be passed through to clients uncached.
             FetchOutcome::Unshared(_, StatusCode::OK) if self.services().store.is_degraded() => return Ok(()),
             FetchOutcome::SmallResponse(_) | FetchOutcome::Unshared(..) => HoldBackReason::MissingFiles,
             _ => HoldBackReason::Unfinished,

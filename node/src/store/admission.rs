@@ -8,28 +8,30 @@ use crate::content::KeyHash;
 use crate::fault::{Cause, Fault};
 use crate::os::entropy;
 
-/// A file of up to one part in this many of the cache competes for space like any package.
+/// A file no larger than the cache size divided by this number can evict any object, as a package can.
 const ORDINARY_FILE_DIVISOR: u64 = 100;
 
-/// Larger files also compete like packages while all content by digest stays within one part in this many of the cache.
+/// A larger file can also evict any object while all content requested by digest fits in the cache size divided by this
+/// number.
 const GUARANTEED_SHARE_DIVISOR: u64 = 10;
 
-/// After this long without a request, any object gives way. Otherwise a cache that has once filled with packages could
-/// never store a large model.
+/// After this long without a request, any object can be evicted for a very large file. Otherwise a cache that has once
+/// filled with packages could never store a large model.
 const UNUSED_AFTER: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// The limit on the number of objects that are considered for one file, which bounds memory.
+/// Maximum number of eviction candidates that are collected for one large file. This bounds memory use.
 const MAX_CANDIDATES: usize = 200_000;
 
-/// Returns whether a file of `size` bytes may evict any object, given the bytes that content by digest occupies.
+/// Returns whether a file of `size` bytes can evict any object. `by_digest_bytes` is the space used by content
+/// requested by digest.
 fn competes_like_a_package(capacity: &Capacity, size: u64, by_digest_bytes: u64) -> bool {
     size <= capacity.limit / ORDINARY_FILE_DIVISOR
         || size.saturating_add(by_digest_bytes) <= capacity.limit / GUARANTEED_SHARE_DIVISOR
 }
 
 impl Store {
-    /// If `plan` is a very large file by digest, makes space for it by evicting only other content by digest and unused
-    /// objects. Does nothing for any other download. Blocks.
+    /// If `plan` is a very large file requested by digest, frees space for it by evicting only unused objects and other
+    /// content requested by digest. Does nothing for any other download. Blocks.
     ///
     /// # Errors
     /// Fails with `TooLarge`, without evicting anything, if that does not free enough space.

@@ -31,7 +31,7 @@ pub(super) use values::hash_file;
 const IN_MEMORY_MAX: u64 = 8 * 1024;
 
 /// Maximum number of bytes that one call verifies.
-const CHECK_MAX: u64 = 4 * 1024 * 1024;
+const VERIFY_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// An open object that serves only verified bytes.
 #[derive(Debug)]
@@ -39,10 +39,10 @@ pub struct Blob {
     object: ObjectId,
     len: u64,
     /// A small file is assumed to be fully in the page cache until this time, in milliseconds since the Unix epoch.
-    at_hand_until: AtomicU64,
+    resident_until: AtomicU64,
     /// Duplicates the mapping in `content`, so that most responses do not need to access `content`.
     mapping: Option<Arc<Mapping>>,
-    /// Number of hot entries that share this object.
+    /// Number of hot (open) cache entries that share this object.
     names: AtomicUsize,
     content: BlobContent,
     clock: Clock,
@@ -118,8 +118,8 @@ impl Blob {
             BlobContent::Memory(_) => None,
             BlobContent::File(mapped) => Some(mapped.mapping.clone()),
         };
-        let (at_hand_until, names) = (AtomicU64::new(0), AtomicUsize::new(0));
-        Self { object, len, at_hand_until, mapping, names, content, clock: clock.clone() }
+        let (resident_until, names) = (AtomicU64::new(0), AtomicUsize::new(0));
+        Self { object, len, resident_until, mapping, names, content, clock: clock.clone() }
     }
 
     pub fn len(&self) -> u64 {
@@ -134,8 +134,8 @@ impl Blob {
         matches!(self.content, BlobContent::Memory(_))
     }
 
-    /// Returns the concatenated chaining values of the object's groups, from which a [`super::GroupList`] is built. The
-    /// list is empty for an object of at most one group.
+    /// Returns the concatenated BLAKE3 chaining values of the object's 64 KiB groups, from which a [`super::GroupList`]
+    /// is built. The result is empty for an object of at most one group.
     pub fn group_list(&self) -> &[u8] {
         match &self.content {
             BlobContent::File(mapped) if self.len > GROUP_BYTES => mapped.values.as_flattened(),
@@ -168,7 +168,7 @@ impl Blob {
     pub fn ready_bytes_in(&self, range: &Range<u64>, now: Timestamp) -> Option<ReadyBytes<'_>> {
         // Fast path: a small file that was recently found in the page cache needs no further checks.
         if let Some(mapping) = &self.mapping
-            && now.0 < self.at_hand_until.load(Ordering::Relaxed)
+            && now.0 < self.resident_until.load(Ordering::Relaxed)
         {
             return Some(ReadyBytes::File(mapping));
         }
@@ -177,7 +177,7 @@ impl Blob {
             BlobContent::File(mapped) => {
                 let checked_at = mapped.is_ready(range, now)?;
                 if *range == (0..self.len) && self.len <= SMALL_FILE_BYTES {
-                    self.at_hand_until.store((checked_at + RESTAT_INTERVAL).0, Ordering::Relaxed);
+                    self.resident_until.store((checked_at + RESTAT_INTERVAL).0, Ordering::Relaxed);
                 }
                 Some(ReadyBytes::File(&mapped.mapping))
             }
@@ -195,14 +195,14 @@ impl Blob {
         checked.unwrap_or_else(|panic| Err(Fault::internal(panic.to_string())))
     }
 
-    /// Reads up to `CHECK_MAX` bytes of `range` and verifies them, unless they were verified recently. Blocks.
+    /// Reads up to `VERIFY_BYTES_MAX` bytes of `range` and verifies them, unless they were verified recently. Blocks.
     pub(super) fn read_and_verify(&self, range: Range<u64>) -> Result<Bytes, Fault> {
         let BlobContent::File(mapped) = &self.content else {
             return self
                 .ready_bytes(range, self.clock.now())
                 .ok_or_else(|| Fault::internal("the range is outside the object"));
         };
-        let range = range.start..range.end.min(range.start + CHECK_MAX).min(self.len);
+        let range = range.start..range.end.min(range.start + VERIFY_BYTES_MAX).min(self.len);
         let now = self.clock.now();
         if (mapped.is_ready(&range, now).is_some() && self.is_read(&range)) || mapped.read_again(&range, now) {
             return Ok(mapped.mapping.bytes(range));
@@ -220,7 +220,7 @@ impl Blob {
         let noted = |fault: Fault| {
             if matches!(fault.cause, Cause::Corrupt { .. }) {
                 mapped.damaged.store(true, Ordering::Relaxed);
-                self.at_hand_until.store(0, Ordering::Relaxed);
+                self.resident_until.store(0, Ordering::Relaxed);
             }
             fault
         };
@@ -264,7 +264,7 @@ impl Blob {
         let BlobContent::File(mapped) = &self.content else { return Ok(()) };
         let mut at = 0;
         while at < self.len {
-            let end = (at + CHECK_MAX).min(self.len);
+            let end = (at + VERIFY_BYTES_MAX).min(self.len);
             self.verify_again(mapped, at..end)?;
             at = end;
         }
@@ -276,7 +276,8 @@ fn corruption_fault(object: &ObjectId) -> Fault {
     Fault::new(Cause::Corrupt { object: object.to_string().into() })
 }
 
-/// Reports a read error as corruption if it concerns this particular file, and as a disk fault otherwise.
+/// Converts a read error into a corruption fault if the error concerns this particular file, and into a disk fault
+/// otherwise.
 fn read_fault(object: &ObjectId, error: &std::io::Error) -> Fault {
     if files::is_lost(error) { corruption_fault(object) } else { Fault::disk("reading an object", error) }
 }

@@ -22,7 +22,7 @@ use crate::os::{disk, entropy};
 /// Number of entries in an eviction sample.
 const SAMPLE_SIZE: usize = 64;
 
-/// Number of large objects that are added to each sample.
+/// Number of large objects that are added to each eviction sample.
 const LARGE_SAMPLE_SIZE: usize = 16;
 
 /// Maximum number of samples drawn to find an object that is superseded or that another node also holds.
@@ -53,7 +53,7 @@ impl Store {
     /// Returns whether [`Self::begin_object`] could start a download of this size without waiting for the disk.
     pub fn is_ready_for(&self, bytes: u64) -> bool {
         let is_free = self.0.evicting.try_lock_for(RESERVE_TIME_MAX).is_some();
-        let is_well = is_free && self.lock_degraded_reason().is_none() && self.is_in_place();
+        let is_well = is_free && self.lock_degraded_reason().is_none() && self.is_on_original_device();
         is_well && self.capacity().is_ok_and(|capacity| capacity.surplus(bytes) == 0)
     }
 
@@ -104,7 +104,7 @@ impl Store {
 
     /// Sets the number of bytes that other modules store under the cache directory. They count towards the size limit.
     pub fn set_external_bytes(&self, bytes: u64) {
-        self.0.aside_bytes.store(bytes, Ordering::Relaxed);
+        self.0.external_bytes_stored.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns the bytes that can be evicted: objects and interrupted downloads.
@@ -114,7 +114,7 @@ impl Store {
 
     /// Returns the bytes that cannot be evicted: downloads in progress and the files of other modules.
     pub(super) fn unevictable_bytes(&self) -> u64 {
-        self.reserved_bytes() + self.0.aside_bytes.load(Ordering::Relaxed)
+        self.reserved_bytes() + self.0.external_bytes_stored.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes that are reserved for downloads in progress.
@@ -130,7 +130,7 @@ impl Store {
         self.0.growing_bytes.fetch_sub(by, Ordering::Relaxed);
     }
 
-    /// Remembers that the download of this key, whose length is unknown, needs at least `least_valuable` bytes.
+    /// Remembers that the download of this key, whose length is unknown, needs at least `least` bytes.
     pub(super) fn remember_oversized(&self, key: KeyHash, least: u64) {
         self.0.oversized.insert(key, least);
     }
@@ -180,8 +180,8 @@ impl Store {
         })
     }
 
-    /// Evicts objects from tiers up to `last` until `incoming` more bytes fit within the size limit and the file
-    /// system's reserve. Nothing is evicted for a download that cannot fit anyway.
+    /// Evicts objects from the eviction tiers up to `last` until `incoming` more bytes fit within the size limit and
+    /// the file system's reserve. Nothing is evicted for a download that cannot fit anyway.
     ///
     /// A download is waiting, so this evicts only what that download needs, in a limited number of steps. The
     /// background thread removes any other excess, for example after the limit was lowered.
@@ -210,7 +210,7 @@ impl Store {
             }
             let mut freed = self.evict(needed, last)?;
             if freed == 0 {
-                // Pending entries cannot be evicted, so wait until they are written.
+                // Entries that are not yet in the on-disk index cannot be evicted, so wait until they are written.
                 self.flush();
                 freed = self.evict(needed, last)?;
             }
@@ -279,8 +279,8 @@ impl Store {
         self.evict_selected(needed, |bytes| self.eviction_candidates(bytes, last))
     }
 
-    /// Evicts the entries that `select` returns until `needed` bytes are freed, the batch is full, or it returns none.
-    /// `select` gets the number of bytes that are still needed. Returns the number of bytes freed.
+    /// Evicts the entries that `select` returns until `needed` bytes are freed, the batch is full, or `select` returns
+    /// no entries. `select` gets the number of bytes that are still needed. Returns the number of bytes freed.
     pub(super) fn evict_selected(
         &self,
         needed: u64,
@@ -370,7 +370,8 @@ impl Store {
         !(in_use || is_unwritten || self.is_kept_by_url(entry))
     }
 
-    /// Draws a random sample and returns its earliest tier and the less valuable half of that tier.
+    /// Draws a random sample of entries. Returns the sample's first eviction tier and the less valuable half of that
+    /// tier.
     fn sample_candidates(&self, last: EvictionTier) -> Result<(EvictionTier, Vec<Arc<Entry>>), Fault> {
         let (now, watcher) = (self.0.clock.now(), self.0.watcher.get());
         let may_go = |entry: &Arc<Entry>| self.is_evictable(entry);
@@ -404,7 +405,7 @@ impl Store {
         self.0.evicting.lock()
     }
 
-    /// Returns whether a disk problem currently keeps the store from taking new content.
+    /// Returns whether a disk problem currently prevents the store from caching new content.
     pub fn is_degraded(&self) -> bool {
         self.lock_degraded_reason().is_some()
     }

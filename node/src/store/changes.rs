@@ -17,7 +17,7 @@ use crate::fault::Fault;
 /// Maximum number of queued changes that the writer thread collects for one batch.
 pub(super) const CHANGES_MAX: usize = 4096;
 
-/// Bulk operations wait while this many changes are unwritten.
+/// Bulk operations wait while this many changes have not been written to the index.
 pub(super) const PENDING_MAX: usize = 2 * CHANGES_MAX;
 
 /// Number of objects whose files are deleted per acquisition of the `lock_naming` lock.
@@ -83,8 +83,8 @@ impl Store {
         }
     }
 
-    /// Queues an announced entry for the writer thread. If the entry has since been replaced or removed, deletes its
-    /// files instead, which blocks.
+    /// Queues an entry that lookups already see for the index writer thread. If the entry has since been replaced or
+    /// removed, deletes its files instead, which blocks.
     pub(super) fn put_or_delete(&self, entry: &Arc<Entry>) {
         let order = self.lock_order();
         if self.0.index.is_announced(entry) {
@@ -95,7 +95,8 @@ impl Store {
             .delete_files(&UnreferencedFiles { entries: vec![(entry.object, entry.key)], objects: vec![entry.object] });
     }
 
-    /// Discards changes that could not be written. The scan after the next start recovers the affected objects.
+    /// Discards changes that could not be written to the index. The directory scan after the next start recovers the
+    /// affected objects.
     pub(super) fn discard_unwritten(&self, changes: &[IndexChange]) {
         self.0.scanning.store(true, Ordering::Relaxed);
         self.0.index.clear_pending(changes);

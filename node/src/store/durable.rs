@@ -42,7 +42,7 @@ pub(super) fn run_sync_worker(queue: &Receiver<PublishedObject>) {
 
 /// Removes an object whose sync failed. Its data may be lost even if a later sync succeeds.
 fn drop_unsynced(partial: &PartialObject, entry: &Arc<Entry>, fault: &Fault) {
-    tracing::warn!(url = %entry.url, %fault, "dropped");
+    tracing::warn!(url = %entry.url, %fault, "removed a file from the cache because syncing it failed");
     partial.store().remove_entry(entry);
     partial.store().put_or_delete(entry);
 }

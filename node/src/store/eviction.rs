@@ -37,15 +37,15 @@ impl Capacity {
         (self.space.free + self.stored).saturating_sub(self.space.reserved_bytes())
     }
 
-    /// Bytes to evict before `incoming` more fit.
+    /// Returns the number of bytes that must be evicted so that `incoming` more bytes fit.
     pub(super) fn surplus(&self, incoming: u64) -> u64 {
         let over = (self.stored + self.unmovable).saturating_add(incoming).saturating_sub(self.limit);
         let short = incoming.saturating_add(self.space.reserved_bytes()).saturating_sub(self.space.free);
         over.max(short)
     }
 
-    /// Counts up to `evicted` bytes removed since `before` as free space, because some file systems report freed space
-    /// only after a delay.
+    /// Returns this capacity with up to `evicted` bytes, removed since `before`, counted as free space. Some file
+    /// systems report freed space only after a delay.
     pub(super) fn surplus_after_eviction(self, before: &Self, evicted: u64) -> Self {
         // Evicting one key frees nothing if another key still refers to the object.
         let gone = before.stored.saturating_sub(self.stored).min(evicted);
@@ -102,8 +102,8 @@ impl EvictionCandidate {
     }
 }
 
-/// Returns the earliest tier in the sample, up to `last`, and the less valuable half of that tier in ascending order of
-/// value.
+/// Returns the sample's first eviction tier, up to `last`, and the less valuable half of that tier in ascending order
+/// of value.
 pub(super) fn least_valuable<T>(
     sample: impl IntoIterator<Item = (EvictionCandidate, T)>,
     last: EvictionTier,

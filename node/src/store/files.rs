@@ -146,8 +146,8 @@ impl CacheFiles {
         self.write_new(bytes)?.replace(path)
     }
 
-    /// Writes a copy of an entry to a temporary file. The copy is stored next to its object so that a lost index can be
-    /// rebuilt.
+    /// Writes a copy of an index entry to a temporary file. The copy is stored next to its object so that a lost index
+    /// can be rebuilt.
     pub(super) fn write_new_entry(&self, entry: &Entry) -> io::Result<NewFile> {
         let bytes = postcard::to_allocvec(&EntryOnDisk::from(entry)).map_err(io::Error::other)?;
         self.write_new(&with_checksum(&bytes))
@@ -251,7 +251,7 @@ pub(super) fn is_lost(error: &io::Error) -> bool {
     errno.is_none_or(|errno| damaged.contains(&errno))
 }
 
-/// Appends a checksum.
+/// Returns `bytes` followed by the first 16 bytes of their BLAKE3 hash.
 pub(super) fn with_checksum(bytes: &[u8]) -> Vec<u8> {
     [bytes, &blake3::hash(bytes).as_bytes()[..16]].concat()
 }

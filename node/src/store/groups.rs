@@ -8,8 +8,8 @@ use super::ObjectId;
 /// Group size in bytes. It must be a power-of-two multiple of BLAKE3's 1 KiB chunk size.
 pub(super) const GROUP_BYTES: u64 = imirror_protocol::transfer::GROUP_BYTES;
 
-/// Returns the number of groups in `len` bytes. An object of at most one group has no list and is verified by its plain
-/// hash.
+/// Returns the number of groups in `len` bytes. An object of at most one group has no list of chaining values and is
+/// verified by its plain hash.
 pub(super) fn group_count(len: u64) -> u64 {
     len.div_ceil(GROUP_BYTES)
 }
@@ -47,9 +47,9 @@ pub struct GroupList {
 }
 
 impl GroupList {
-    /// Verifies the list against the object's hash and returns `None` on a mismatch. An object of at most one group has
-    /// an empty list. This also verifies `size`, except for the length of the last group, which is verified together
-    /// with that group.
+    /// Verifies `values` against the object's hash and returns `None` on a mismatch. For an object of at most one
+    /// group, `values` is empty. This also verifies `size`, except for the length of the last group, which is verified
+    /// together with that group.
     pub fn new(object: ObjectId, size: u64, values: Vec<ChainingValue>) -> Option<Self> {
         let right = match group_count(size) {
             0 => values.is_empty() && object.0 == *blake3::hash(&[]).as_bytes(),
@@ -59,7 +59,7 @@ impl GroupList {
         right.then_some(Self { object, size, values })
     }
 
-    /// Returns the number of values in the list for an object of `size` bytes.
+    /// Returns the number of chaining values in the group list of an object of `size` bytes.
     pub fn len_of(size: u64) -> u64 {
         if size > GROUP_BYTES { group_count(size) } else { 0 }
     }

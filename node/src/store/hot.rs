@@ -1,4 +1,4 @@
-//! Objects that are kept open, with their entries.
+//! Hot objects: recently used objects that are kept open, together with their index entries.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -39,7 +39,8 @@ impl Drop for HotObject {
     }
 }
 
-/// Assigns weights to hot objects so that the memory limit also enforces the limit on open files.
+/// Computes how many bytes each open (hot) object counts towards the memory limit. An open file counts as `open_file`
+/// extra bytes, a value chosen so that the memory limit also caps the number of open files.
 #[derive(Clone)]
 pub(super) struct HotWeighter {
     pub(super) open_file: u64,

@@ -70,12 +70,13 @@ pub(super) struct Index {
     /// Serialises commits, so that the totals below always match the latest batch.
     committing: Mutex<()>,
     pending: Mutex<PendingChanges>,
-    /// Covers both the keys on disk and the pending keys.
+    /// A Bloom filter of both the keys on disk and the pending keys.
     filter: BloomFilter,
-    /// The totals are updated under the `pending` lock, so that an object being committed is counted exactly once.
+    /// The number of objects. This count and `bytes` are updated under the `pending` lock, so that an object being
+    /// committed is counted exactly once.
     objects: AtomicU64,
     bytes: AtomicU64,
-    /// Bytes used by container images, Python packages and OSTree content.
+    /// Bytes used by container images, Python packages, OSTree content and content requested by digest.
     shares: Mutex<shares::CategoryTotals>,
 }
 

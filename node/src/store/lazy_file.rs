@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn dropped_piece_can_be_replaced() {
+    fn cleared_first_piece_can_be_buffered_again() {
         let late = LazyFile::default();
         assert!(late.buffer_in_memory(&Bytes::from_static(b"a")));
         late.clear();

@@ -16,7 +16,7 @@ use crate::os::clock::Timestamp;
 /// Suspended downloads are deleted after this time.
 const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The downloads that have files, by their keys.
+/// The downloads that have files under `partial/`, by key.
 #[derive(Debug, Default)]
 pub(super) struct PartialFiles {
     /// Keys of the downloads that have a journal.

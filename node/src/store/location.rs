@@ -42,7 +42,7 @@ fn device_id(path: &Path) -> Option<u64> {
 impl Store {
     /// Returns whether the cache directory is still on its original device. If not, a missing file does not imply
     /// damage.
-    pub(super) fn is_in_place(&self) -> bool {
+    pub(super) fn is_on_original_device(&self) -> bool {
         self.0.location.try_read().is_some_and(|place| place.is_unchanged(&self.0.files))
     }
 
@@ -51,7 +51,7 @@ impl Store {
     /// # Errors
     /// Fails if the file system is not mounted or the directory cannot be recreated.
     pub(super) fn recover_location(&self) -> Result<(), Fault> {
-        if self.is_in_place() {
+        if self.is_on_original_device() {
             return Ok(());
         }
         let (files, root) = (&self.0.files, self.0.files.root());

@@ -69,7 +69,8 @@ impl Store {
         }
     }
 
-    /// Records that an entry was read from the index, which protects it from eviction but is not a hit.
+    /// Records that an entry was read from the index. This protects the entry from eviction but does not count as a
+    /// hit.
     fn record_lookup(&self, entry: &Arc<Entry>, now: Timestamp) {
         let unwritten = self.lock_touched().get(&entry.key).filter(|known| known.object == entry.object).cloned();
         entry.uses.fetch_max(unwritten.map_or(0, |known| known.use_count()), Ordering::Relaxed);
@@ -84,8 +85,8 @@ impl Store {
         self.record_touched(entry);
     }
 
-    /// Like [`Self::record_hit`] for an entry that has had a hit before. It takes no lock while the entry is in constant
-    /// use.
+    /// Like [`Self::record_hit`], for an entry that has had a hit before. This function takes no lock while the entry
+    /// is in constant use.
     pub fn touch(&self, entry: &Arc<Entry>, now: Timestamp) {
         let written = entry.used_at();
         entry.touch(now);

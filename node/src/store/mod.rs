@@ -122,20 +122,21 @@ struct StoreInner {
     index: Index,
     hot: quick_cache::sync::Cache<KeyHash, Arc<HotObject>, HotWeighter>,
     touched: Mutex<HashMap<KeyHash, Arc<Entry>>>,
-    /// The channel is unbounded because a sender may hold a lock that the writer thread needs.
+    /// The queue of changes for the index writer thread. It is unbounded because a sender may hold a lock that the
+    /// writer thread needs.
     changes: Mutex<Option<Sender<IndexChange>>>,
     writer: Mutex<Option<JoinHandle<bool>>>,
     scrubber: Mutex<Option<WorkerThread<()>>>,
     evictor: Mutex<Option<WorkerThread<()>>>,
-    /// Held while the visible entries change, so that an earlier read cannot restore an entry that has just been
-    /// removed.
+    /// Held while the entries that lookups see are changed, so that an earlier read cannot restore an entry that has
+    /// just been removed.
     order: Mutex<()>,
     /// Number of entries that have become visible since the start.
     publish_count: AtomicU64,
     evicting: Mutex<()>,
     growing_bytes: AtomicU64,
     /// Bytes that other modules store under the cache directory.
-    aside_bytes: AtomicU64,
+    external_bytes_stored: AtomicU64,
     partials: Mutex<PartialFiles>,
     /// Downloads of unknown length that did not fit, with the number of bytes that they tried to reserve.
     oversized: quick_cache::sync::Cache<KeyHash, u64>,
@@ -144,7 +145,7 @@ struct StoreInner {
     /// The thread that syncs published objects.
     published: Mutex<Option<WorkerThread<PublishedObject>>>,
     size: CacheSize,
-    /// Upper bound on the cache size, regardless of the configuration. It applies to in-memory file systems.
+    /// Upper bound on the cache size, regardless of the configuration. Only in-memory file systems have such a bound.
     size_max: u64,
     location: RwLock<CacheLocation>,
     degraded: Mutex<Option<String>>,
@@ -234,7 +235,7 @@ impl Store {
             publish_count: AtomicU64::new(0),
             evicting: Mutex::default(),
             growing_bytes: AtomicU64::new(0),
-            aside_bytes: AtomicU64::new(0),
+            external_bytes_stored: AtomicU64::new(0),
             partials: Mutex::new(partials),
             oversized: quick_cache::sync::Cache::new(OVERSIZED_MAX),
             naming: Mutex::default(),

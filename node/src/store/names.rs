@@ -119,8 +119,8 @@ impl Store {
         Ok(known)
     }
 
-    /// Returns the digest key of a URL entry, or the URL key of a digest entry, if both entries have the same object
-    /// and URL.
+    /// Returns the other key of `entry` (its digest's key or its URL's key), if the entry under that key has the same
+    /// object and URL.
     pub(super) fn linked_entry(&self, entry: &Entry) -> Option<KeyHash> {
         let other = entry.other_key()?;
         let known = self.0.index.look_up(&other).ok()??;

@@ -62,7 +62,7 @@ impl ObjectPlan {
     }
 }
 
-/// The index's record of a key.
+/// An index entry: the object that a key refers to, with its URL, response headers and usage statistics.
 #[derive(Debug)]
 pub struct Entry {
     pub url: Url,

@@ -66,8 +66,8 @@ pub struct PartialObject {
 impl PartialObject {
     /// Starts a download. The file is not created until the second piece arrives.
     pub(super) fn begin(store: &Store, plan: ObjectPlan) -> Arc<Self> {
-        let in_hand = store.guard_key(plan.key);
-        Self::new(store, plan, LazyFile::default(), RangeSet::default(), in_hand)
+        let key_guard = store.guard_key(plan.key);
+        Self::new(store, plan, LazyFile::default(), RangeSet::default(), key_guard)
     }
 
     /// Creates a download that stores nothing. Every write fails with `why`.
@@ -100,7 +100,7 @@ impl PartialObject {
             file.set_len(total)?;
         }
         let made = CreatedFile::new(file, total)?;
-        // A file that is complete already needs no reservation.
+        // If the first piece is the whole file, no disk space needs to be preallocated.
         let reserved = match total.filter(|total| *total > first.len() as u64) {
             // Skip preallocation while the eviction thread is still freeing the space.
             Some(total)
@@ -154,7 +154,7 @@ impl PartialObject {
         files::create_new(&path)
     }
 
-    fn new(store: &Store, plan: ObjectPlan, file: LazyFile, present: RangeSet, in_hand: KeyGuard) -> Arc<Self> {
+    fn new(store: &Store, plan: ObjectPlan, file: LazyFile, present: RangeSet, key_guard: KeyGuard) -> Arc<Self> {
         let reserved = plan.total.unwrap_or_else(|| present.total_bytes());
         store.add_reserved_bytes(reserved);
         let hashing = ContentHasher::for_digest(plan.digest.as_ref());
@@ -172,7 +172,7 @@ impl PartialObject {
             confirmed_at: plan.confirmed_at.unwrap_or_else(|| store.clock().now()),
             plan,
             file,
-            _key_guard: in_hand,
+            _key_guard: key_guard,
         })
     }
 
@@ -202,7 +202,7 @@ impl PartialObject {
             let _only_writer = self.lock_writer()?;
             let Some(gap) = self.first_missing_range(offset..end) else { return Ok(written == end - offset) };
             let piece = gap.start..gap.end.min(gap.start + WRITE_MAX as u64);
-            // Both are offsets into a buffer in memory.
+            // The start and the end of `piece` are converted into offsets within `bytes`.
             let part = |at: u64| usize::try_from(at - offset).unwrap_or(bytes.len());
             self.write(piece.start, &[&bytes[part(piece.start)..part(piece.end)]])?;
             written += piece.end - piece.start;
@@ -288,7 +288,7 @@ impl PartialObject {
         self.lock_present().total_bytes()
     }
 
-    /// The first gap inside the range.
+    /// Returns the first range inside `within` that has not been received.
     pub fn first_missing_range(&self, within: Range<u64>) -> Option<Range<u64>> {
         self.lock_present().first_gap(within)
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use super::index::IndexChange;
 use super::{ObjectId, Store};
 
-/// The reason that the store reports as degraded while the index is being rebuilt.
+/// The message that `status` shows while the index is being rebuilt.
 pub(super) const INDEX_LOST: &str =
     "the index was damaged and is being rebuilt; until then, some cached files may be downloaded again";
 

@@ -13,9 +13,10 @@ impl Store {
     /// Removes an object if `fault` shows that it is damaged, and returns whether it was removed. A read can also fail
     /// because the object was replaced or evicted, or because its disk is unmounted.
     pub fn drop_damaged(&self, entry: &Entry, fault: &Fault) -> bool {
-        let is_damaged = matches!(fault.cause, Cause::Corrupt { .. }) && self.is_in_place() && self.remove_entry(entry);
+        let is_damaged =
+            matches!(fault.cause, Cause::Corrupt { .. }) && self.is_on_original_device() && self.remove_entry(entry);
         if is_damaged {
-            tracing::warn!(url = %entry.url, %fault, "dropped");
+            tracing::warn!(url = %entry.url, %fault, "removed a corrupt file from the cache");
         }
         is_damaged
     }

@@ -50,7 +50,8 @@ impl ScrubProgress {
         self.started + SCRUB_PERIOD / 65_536 * part
     }
 
-    /// Returns the round in effect at `now`. A new round starts once this one is complete and its month has passed.
+    /// Returns the progress of the pass in effect at `now`. A new pass starts once this one is complete and its month
+    /// has passed.
     fn at(self, now: Timestamp) -> Self {
         let over = self.next.is_none() && now.since(self.started) >= SCRUB_PERIOD;
         // A start time in the future means that the clock is or was wrong, so start again.
@@ -68,13 +69,13 @@ pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
         let stopped = !matches!(stop.recv_timeout(wait.min(DELAY_MAX)), Err(RecvTimeoutError::Timeout));
         let Some(store) = store.upgrade().map(Store) else { return };
         let now = store.0.clock.now();
-        let current = round.get_or_insert_with(|| store.load_round());
+        let current = round.get_or_insert_with(|| store.load_scrub_progress());
         if !stopped {
             wait = store.scrub(current, |nap| !matches!(stop.recv_timeout(nap), Err(RecvTimeoutError::Timeout)));
         }
         if stopped || now.since(saved_at) >= SAVE_INTERVAL {
             saved_at = now;
-            store.save_round(current);
+            store.save_scrub_progress(current);
         }
         if stopped {
             return;
@@ -83,13 +84,13 @@ pub(super) fn run_scrubber(store: &Weak<StoreInner>, stop: &Receiver<()>) {
 }
 
 impl Store {
-    fn load_round(&self) -> ScrubProgress {
+    fn load_scrub_progress(&self) -> ScrubProgress {
         let saved = std::fs::read(self.0.files.path("scrub")).ok();
         let round = saved.and_then(|bytes| postcard::from_bytes(verify_checksum(&bytes)?).ok());
         round.unwrap_or_else(|| ScrubProgress::new(self.0.clock.now()))
     }
 
-    fn save_round(&self, round: &ScrubProgress) {
+    fn save_scrub_progress(&self, round: &ScrubProgress) {
         // Errors are ignored, because lost progress only causes objects to be verified again.
         if let Ok(bytes) = postcard::to_allocvec(round) {
             let _ = self.0.files.write_atomically(&self.0.files.path("scrub"), &with_checksum(&bytes));
@@ -112,7 +113,7 @@ impl Store {
         });
         let key = |entry: &Entry| u128::from_be_bytes(entry.key.0);
         let Some(entry) = found.filter(|entry| key(entry) >= from) else {
-            // No key is left, so the round is complete, unless the index could not be read.
+            // No key is left, so the pass is complete, unless the index could not be read.
             round.next = round.next.filter(|_| walked.is_err());
             return DELAY_MAX;
         };
@@ -150,7 +151,7 @@ mod tests {
     use crate::store::tests::{corrupt_byte, put, store_in};
 
     #[test]
-    fn keys_are_due_evenly_over_the_month() {
+    fn scrub_times_of_keys_are_spread_evenly_over_the_month() {
         let round = ScrubProgress::new(Timestamp(1000));
         assert_eq!(round.due_at(0), Timestamp(1000));
         let middle = round.due_at(u128::MAX / 2 + 1).since(round.started);
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn round_restarts_after_a_month_or_when_clock_goes_back() {
+    fn scrub_pass_restarts_after_a_month_or_when_clock_goes_back() {
         let (start, late) = (Timestamp(5), Timestamp(5) + SCRUB_PERIOD);
         let round = ScrubProgress { started: start, next: Some(7) };
         assert_eq!(round.at(late), round, "a late round continues from its position");
@@ -180,7 +181,7 @@ mod tests {
         store.flush();
         corrupt_byte(&store, "http://example.org/p3", 70_000);
         let start = clock.now();
-        store.save_round(&ScrubProgress::new(start));
+        store.save_scrub_progress(&ScrubProgress::new(start));
         let (mut napped, mut hours_with_work) = (Duration::ZERO, 0);
         for hour in 0..=30 * 24 {
             if hour % 100 == 0 {
@@ -189,7 +190,7 @@ mod tests {
                 drop(store);
                 store = Store::open(crate::store::tests::options(&dir, &clock)).unwrap();
             }
-            let mut round = store.load_round();
+            let mut round = store.load_scrub_progress();
             let before = round.next;
             while store.scrub(&mut round, |nap| {
                 napped += nap;
@@ -197,10 +198,10 @@ mod tests {
             }) == Duration::ZERO
             {}
             hours_with_work += u32::from(round.next != before);
-            store.save_round(&round);
+            store.save_scrub_progress(&round);
             clock.advance(Duration::from_secs(3600));
         }
-        assert_eq!(store.load_round(), ScrubProgress::new(start + SCRUB_PERIOD), "the next round has begun");
+        assert_eq!(store.load_scrub_progress(), ScrubProgress::new(start + SCRUB_PERIOD), "the next round has begun");
         assert!(hours_with_work > 15, "scrubbing was spread over {hours_with_work} hours");
         // Only the 19 intact objects count towards the rate limit.
         assert_eq!(napped, Duration::from_millis(100_000 * 1000 / RATE_MAX) * 19);

@@ -1,5 +1,5 @@
-//! Reads the size and use of entries for display. A scan here is several times faster than one that builds each
-//! [`Entry`], because it skips unwanted entries after their URL and never copies the headers.
+//! Reads the size and usage statistics of index entries for display. A scan here is several times faster than one that
+//! builds each [`Entry`], because it skips an unwanted entry after reading only its URL and never copies the headers.
 
 use std::sync::Arc;
 
@@ -96,7 +96,7 @@ impl Store {
     }
 }
 
-/// The first use of an entry is the download that created it.
+/// Converts an entry's use count into hits. The first use is the download that created the entry, which is not a hit.
 fn hits_from(uses: u64) -> u64 {
     uses.saturating_sub(1)
 }

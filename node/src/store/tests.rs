@@ -84,7 +84,7 @@ async fn slow_disk_does_not_block_publishing() {
     assert!(written.iter().all(is_on_disk));
 }
 
-/// Readers rely on an unchanged count to know that a missing entry is still missing.
+/// Callers rely on an unchanged `publish_count` to know that a missing entry is still missing.
 #[tokio::test]
 async fn every_newly_visible_entry_is_counted() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! The thread that writes the index: it gathers changes into batches, retries what failed, and writes the statistics of used objects once a
-//! minute.
+//! The thread that writes the index. It gathers changes into batches, retries failed batches, and writes usage
+//! statistics once a minute.
 
 use std::sync::Weak;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};

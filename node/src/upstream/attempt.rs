@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 
 use super::body::BodySource;
-use super::connect::{Hop, address_of};
+use super::connect::{Hop, address_health_key};
 use super::exchange;
 use super::expectation::ExpectedResponse;
 use super::host_limit::ConnectionPermit;
@@ -24,7 +24,7 @@ use crate::config;
 use crate::content::Url;
 use crate::fault::{Cause, Fault};
 
-/// A request that is ready to be sent, with its destination and timeouts.
+/// An upstream request that is ready to be sent, with its destination and timeouts.
 struct OutgoingRequest<'a> {
     url: &'a Url,
     host: &'a Arc<str>,
@@ -65,7 +65,7 @@ impl Upstreams {
         };
         connection.permit = permit;
         if let Hop::Direct(address) = connection.hop {
-            self.0.records.remove(&address_of(&host, address));
+            self.0.records.remove(&address_health_key(&host, address));
         }
         let (parts, incoming) = response.into_parts();
         let mut headers = parts.headers;
@@ -109,7 +109,7 @@ impl Upstreams {
             };
         };
         let silent = ServerState::Unresponsive(request.url.clone());
-        self.0.records.insert(address_of(request.host, address), silent, DEFAULT_TTL);
+        self.0.records.insert(address_health_key(request.host, address), silent, DEFAULT_TTL);
         let other = Mutex::default();
         let second = self.send_once(request, None, None, &other).boxed();
         if let Some(fault) = early {

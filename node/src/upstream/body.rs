@@ -198,7 +198,8 @@ impl UpstreamBody {
         }
     }
 
-    /// Polls twice, because the connection delivers data only after the body has requested it.
+    /// Polls the body for its next frame. Tries twice, because the connection delivers data only after the body has
+    /// requested it.
     fn poll_incoming(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         for _ in 0..2 {
             if let Some(connection) = &mut self.connection {
@@ -228,8 +229,8 @@ impl UpstreamBody {
         self.fault.insert(Fault::new(cause)).clone()
     }
 
-    /// Returns the connection to the pool with the last byte, because a reader that knows the length does not poll
-    /// again.
+    /// Returns the connection to the pool as soon as the last byte has arrived, because a reader that knows the length
+    /// does not poll again.
     fn release_at_end(&mut self) {
         if self.incoming.is_end_stream() {
             self.release();

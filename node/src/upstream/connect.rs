@@ -46,7 +46,7 @@ pub(super) struct Connector {
     pub(super) resolver: HostResolver,
     pub(super) tls: TlsClient,
     records: Arc<ServerRecords>,
-    /// Counts the connections to the parent proxy: each holds a clone.
+    /// Counts the connections to the parent proxy: each connection holds a clone of this `Arc`.
     place: Arc<()>,
     /// The host for which the parent proxy most recently accepted a request.
     permitted: Mutex<Option<Arc<str>>>,
@@ -131,7 +131,7 @@ impl Connector {
                 Err(why) => refusal = Some((address, why)),
             }
         }
-        permitted.sort_by_cached_key(|address| self.records.get(&address_of(host, *address)).is_some());
+        permitted.sort_by_cached_key(|address| self.records.get(&address_health_key(host, *address)).is_some());
         match refusal {
             Some((address, why)) if permitted.is_empty() => Err(forbidden_fault(refusal_fault(host, address, why))),
             _ => race_connections(host, &permitted, deadline)
@@ -170,7 +170,7 @@ impl Connector {
     pub(super) async fn dial_proxy(&self, host: &str, port: u16, deadline: Deadline) -> Result<TcpStream, Fault> {
         let addresses = self.resolve(host, deadline).await?;
         let mut addresses: Vec<_> = addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
-        sort_for(net::own_address(), &mut addresses);
+        prefer_own_ip_family(net::own_address(), &mut addresses);
         if addresses.iter().any(|address| self.is_own(*address)) {
             return Err(parent::loop_fault(host, port));
         }
@@ -206,15 +206,15 @@ impl Connector {
     }
 }
 
-/// Prefers proxy addresses in the same family as this node's own address, because the proxy's access rules list that
-/// address.
-pub(super) fn sort_for(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
+/// Sorts a proxy's addresses so that those in the same family (IPv4 or IPv6) as this node's own address come first,
+/// because the proxy's access rules list the node's address.
+pub(super) fn prefer_own_ip_family(own: Option<IpAddr>, addresses: &mut [SocketAddr]) {
     addresses.sort_by_key(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4()));
 }
 
-/// Returns the record name for one address of a host. It includes the host, so that a failure does not affect other
-/// hosts at the same address.
-pub(super) fn address_of(host: &str, address: SocketAddr) -> RecordKey {
+/// Returns the key of the health record for one IP address of a host. The key includes the host name, so that a failure
+/// does not affect other hosts at the same address.
+pub(super) fn address_health_key(host: &str, address: SocketAddr) -> RecordKey {
     (FailureScope::Address, format!("{host} at {address}"))
 }
 

@@ -45,7 +45,7 @@ pub fn check_address(
     if allow.iter().any(|allowed| allowed.permits(address, port)) {
         return Ok(());
     }
-    if !is_usual(port) {
+    if !is_allowed_port(port) {
         return Err("ports below 1024 other than 80 and 443 are blocked");
     }
     match meant.into_iter().any(is_refused) {
@@ -65,7 +65,7 @@ pub(super) fn check_host(
         HostForm::Address(address) => check_address(address, port, allow, own),
         HostForm::Invalid => Err("the host looks like an IP address but is not a valid one"),
         HostForm::Name if is_localhost(host) => Err("this machine's own addresses are blocked"),
-        HostForm::Name if !is_usual(port) => Err("ports below 1024 other than 80 and 443 are blocked"),
+        HostForm::Name if !is_allowed_port(port) => Err("ports below 1024 other than 80 and 443 are blocked"),
         HostForm::Name => Ok(()),
     }
 }
@@ -80,7 +80,7 @@ pub(super) fn means_this_machine(host: &str, address: SocketAddr) -> bool {
         && !is_localhost(host)
 }
 
-fn is_usual(port: u16) -> bool {
+fn is_allowed_port(port: u16) -> bool {
     matches!(port, 80 | 443 | 1024..)
 }
 

@@ -75,8 +75,9 @@ where
     Err(combined_fault(failures))
 }
 
-/// Selects the fault to report. Other errors outrank a refusal, because those addresses may still become reachable. A
-/// missing route ranks last, because lacking IPv6 says nothing about a host that also has IPv4.
+/// Selects the fault to report after all addresses have failed. Other errors outrank a refused connection, because
+/// those addresses may still become reachable. A missing route ranks last, because lacking IPv6 says nothing about a
+/// host that also has IPv4.
 fn combined_fault(failures: Vec<(io::ErrorKind, Fault)>) -> Fault {
     let rank = |kind| match kind {
         io::ErrorKind::ConnectionRefused => 1,
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unresponsive_address_delays_next_by_one_stagger() {
+    async fn unresponsive_address_delays_next_address_by_attempt_delay() {
         let list = addresses(&["[::1]:1", "1.0.0.1:1"]);
         let start = tokio::time::Instant::now();
         let dialled = Mutex::new(Vec::new());

@@ -20,7 +20,7 @@ use crate::rules::quirks;
 const REACHABILITY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum `Retry-After` delay that is honoured.
-const BUSY_MAX: Duration = Duration::from_secs(300);
+const BUSY_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// The interval between probes starts at `PROBE_DELAY_MIN` and doubles up to `PROBE_DELAY_MAX`.
 const PROBE_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ impl Upstreams {
         let records = &self.0.records;
         records
             .fault(&(FailureScope::Url, url.to_string()))
-            .or_else(|| self.route_to(url).find_map(|host| records.outage_fault(&host)))
+            .or_else(|| self.health_keys(url).find_map(|host| records.outage_fault(&host)))
     }
 
     /// Records that this URL's host sent content that does not match the repository's checksum.
@@ -48,8 +48,9 @@ impl Upstreams {
         self.0.records.get(&(FailureScope::Content, host_of(url))).is_some()
     }
 
-    /// Returns whether this URL's host is reachable, sending a request if there is no recent record. If the response
-    /// takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was down the last time.
+    /// Returns whether this URL's host is reachable, sending a request if there is no recent health record. If the
+    /// response takes longer than `REACHABILITY_TIMEOUT`, the host counts as reachable unless it was down the last
+    /// time.
     pub async fn is_reachable(&self, url: &Url) -> bool {
         if self.outage_fault(url).is_some() {
             return false;
@@ -68,7 +69,7 @@ impl Upstreams {
         let asking = tasks::spawn("reach", async move { upstreams.send(request).await.is_ok() });
         match tokio::time::timeout(REACHABILITY_TIMEOUT, asking).await {
             Ok(reached) => reached.unwrap_or(true),
-            Err(_) => !self.route_to(url).any(|host| records.was_down(&host)),
+            Err(_) => !self.health_keys(url).any(|host| records.was_down(&host)),
         }
     }
 
@@ -82,9 +83,9 @@ impl Upstreams {
         self.0.records.faults(|scope| scope == FailureScope::Content)
     }
 
-    /// Probes an unreachable host with exponential backoff until it responds or its record expires. The probe is an
-    /// HTTP request, because a host can accept connections without responding. It requests `/` first: any response
-    /// shows that the host is up, whereas the failed URL may simply be slow.
+    /// Probes an unreachable host with exponential backoff until it responds or its health record expires. The probe is
+    /// an HTTP request, because a host can accept connections without responding. The probe requests `/` first: any
+    /// response shows that the host is up, whereas the failed URL may simply be slow.
     fn probe_until_up(self, host: RecordKey, since: Timestamp, url: Url, headers: HeaderMap) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut wait = PROBE_DELAY_MIN;
@@ -110,11 +111,11 @@ impl Upstreams {
 
     pub(super) fn record_response(&self, url: &Url, response: &UpstreamResponse) {
         let records = &self.0.records;
-        for host in self.route_to(url) {
+        for host in self.health_keys(url) {
             records.insert(host, ServerState::Responding, DEFAULT_TTL);
         }
         let name = (FailureScope::Url, url.to_string());
-        match retry_after(&response.headers, self.0.clock.now(), BUSY_MAX).filter(|_| is_busy(response.status)) {
+        match retry_after(&response.headers, self.0.clock.now(), BUSY_PAUSE_MAX).filter(|_| is_busy(response.status)) {
             Some(wait) => {
                 let fault = Fault::status(url.host(), response.status, &response.headers);
                 records.insert(name, ServerState::Fault(fault), wait);
@@ -139,12 +140,14 @@ impl Upstreams {
         }
     }
 
-    /// Returns the record names of the parent proxy, if one is used, and of the URL's server.
-    fn route_to(&self, url: &Url) -> impl Iterator<Item = RecordKey> {
+    /// Returns the health record keys of the hosts that a request for `url` depends on: the parent proxy, if one is
+    /// used, and the URL's server.
+    fn health_keys(&self, url: &Url) -> impl Iterator<Item = RecordKey> {
         self.parent_of(url).into_iter().chain([host_of(url)]).map(|host| (FailureScope::Host, host))
     }
 
-    /// Returns the parent proxy's name in the records, if this URL goes through it.
+    /// Returns the name under which the parent proxy's health is recorded, if requests for this URL go through the
+    /// proxy.
     pub(super) fn parent_of(&self, url: &Url) -> Option<String> {
         let parent = self.0.connector.parent_for(url.host())?;
         Some(format!("parent {}", parent::authority(&parent.host, parent.port)))
@@ -194,7 +197,7 @@ mod tests {
             (DATE, date("Sun, 06 Nov 1994 08:49:07 GMT")),
         ]);
         for own_clock in [0, 784_111_700, 2_000_000_000] {
-            assert_eq!(retry_after(&headers, at(own_clock), BUSY_MAX), Some(Duration::from_secs(30)));
+            assert_eq!(retry_after(&headers, at(own_clock), BUSY_PAUSE_MAX), Some(Duration::from_secs(30)));
         }
     }
 
@@ -202,7 +205,7 @@ mod tests {
     fn retry_after_accepts_seconds_and_dates() {
         let wait = |value: &str| {
             let headers = HeaderMap::from_iter([(RETRY_AFTER, value.parse().unwrap())]);
-            retry_after(&headers, at(784_111_700), BUSY_MAX).map(|d| d.as_secs())
+            retry_after(&headers, at(784_111_700), BUSY_PAUSE_MAX).map(|d| d.as_secs())
         };
         for (value, expected) in [
             ("10", Some(10)),

@@ -98,7 +98,7 @@ impl HostLimit {
         }
     }
 
-    /// Returns the host's limits, and drops the state of hosts that are no longer in use.
+    /// Returns the host's connection permits, and drops the permits of hosts that are no longer in use.
     fn permits_for(&self, host: &str) -> Arc<HostPermits> {
         let mut hosts = self.0.lock();
         hosts.retain(|_, limits| Arc::strong_count(limits) > 1);

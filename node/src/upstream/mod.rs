@@ -61,11 +61,12 @@ use tls::TlsClient;
 /// Maximum size of one read from upstream when there is no rate limit. Large reads use the least CPU time.
 const READ_MAX: usize = 1024 * 1024;
 
-/// After this long without a response, another address is tried. After this long without a connection, the host counts
-/// as down.
+/// If a request gets no response within this time, another IP address of the host is tried. If no connection is
+/// established within this time, the host counts as down.
 const PAUSE_DURATION: Duration = Duration::from_secs(5);
 
-/// Connect timeout for a host that is recorded as unreachable. An unresponsive name server can use 5 seconds of it.
+/// Connect timeout for a host that is recorded as unreachable. An unresponsive DNS server can take up 5 seconds of this
+/// time.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The timeouts of an upstream request.
@@ -201,7 +202,8 @@ impl Upstreams {
         self.send_and_record(request, None, false).await
     }
 
-    /// Sends one request and records the host's health. Timeouts and busy responses count only if `is_own` is set.
+    /// Sends one request and records the host's health. Timeouts and busy responses count only for requests that the
+    /// node makes itself (`is_own`).
     async fn send_and_record(
         &self,
         request: Request,
@@ -246,7 +248,7 @@ impl Upstreams {
                 // Pass the redirect to the client, which may be allowed to reach the target or may trust its
                 // certificate.
                 (Err(fault), Some(redirect)) if is_destination_refusal(&fault) => return Ok(redirect),
-                // The target of a redirect is not the client's fault.
+                // The client did not choose the redirect's target, so attribute the error to upstream.
                 (Err(fault), _) if seen.len() > 1 => {
                     return Err(Fault { error_source: ErrorSource::Upstream, ..fault });
                 }

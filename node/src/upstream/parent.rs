@@ -65,7 +65,7 @@ impl Upstreams {
         self.probe_parent_for(parent, &authority(&parent.host, parent.port), timeout).await
     }
 
-    /// Like `probe_parent`, but requests `server`, since the proxy may allow only certain destinations.
+    /// Like `probe_parent`, but the probe requests `server`, because the proxy may allow only certain destinations.
     pub(super) async fn probe_parent_for(
         &self,
         parent: &ParentProxy,

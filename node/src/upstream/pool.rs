@@ -17,7 +17,8 @@ use crate::os::clock::{Clock, Timestamp};
 
 const IDLE_TIME: Duration = Duration::from_secs(15);
 const IDLE_MAX: usize = 256;
-/// Matches the per-host limit, because a connection that is closed early would only have to be reopened.
+/// Maximum number of idle connections per route. It equals the per-host connection limit, because a connection that is
+/// closed early would only have to be reopened.
 const IDLE_PER_ROUTE_MAX: usize = CONNECTIONS_MAX;
 
 /// Identifies the requests that can share a connection: those with the same scheme, host and port, or the same parent

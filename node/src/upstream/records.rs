@@ -1,5 +1,6 @@
-//! Expiring records of server behaviour. Each record applies to the narrowest thing that failed, so that nothing else
-//! is affected: an address rather than its host, a port rather than the whole host, a path rather than the server.
+//! Expiring health records of upstream servers. Each record applies to the narrowest thing that failed, so that nothing
+//! else is affected: an IP address rather than its host, a port rather than the whole host, a path rather than the
+//! server.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,13 +11,13 @@ use crate::content::Url;
 use crate::fault::{Cause, Fault};
 use crate::os::clock::{Clock, Timestamp};
 
-/// Maximum number of records. When the table is full, the record that expires first is evicted.
+/// Maximum number of health records. When the table is full, the record that expires first is evicted.
 const RECORDS_MAX: usize = 2048;
 
-/// Lifetime of a record, unless the server specifies one.
+/// Lifetime of a health record, unless the server specifies one with `Retry-After`.
 pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(600);
 
-/// The key of a record: the kind of subject, and its name as shown in messages.
+/// The key of a health record: its scope, and the name of the host, address or URL as shown in messages.
 pub(super) type RecordKey = (FailureScope, String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -52,7 +53,7 @@ pub(super) struct ServerRecord {
     pub(super) until: Timestamp,
 }
 
-/// The table of server records. Expired records are ignored, except by [`ServerRecords::was_down`].
+/// The table of health records. Expired records are ignored, except by [`ServerRecords::was_down`].
 pub(super) struct ServerRecords {
     table: Mutex<HashMap<RecordKey, ServerRecord>>,
     clock: Clock,
@@ -83,7 +84,8 @@ impl ServerRecords {
         self.table.lock().remove(name);
     }
 
-    /// Returns the fault if the host is down. Each call extends the record's lifetime, which keeps the probes running.
+    /// Returns the fault if the host is down. Each call extends the lifetime of the host's health record, which keeps
+    /// the probes running.
     pub(super) fn outage_fault(&self, host: &RecordKey) -> Option<Fault> {
         let now = self.clock.now();
         match self.table.lock().get_mut(host)? {
@@ -100,7 +102,7 @@ impl ServerRecords {
         self.get(host).is_some_and(|record| record.since == since && matches!(record.reason, ServerState::Fault(_)))
     }
 
-    /// Returns whether the last record for the host is a failure, even if it has expired.
+    /// Returns whether the host's last health record is a failure, even if that record has expired.
     pub(super) fn was_down(&self, host: &RecordKey) -> bool {
         matches!(self.table.lock().get(host), Some(ServerRecord { reason: ServerState::Fault(_), .. }))
     }
@@ -177,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn record_affects_only_its_subject_until_expired_or_removed() {
+    fn health_record_affects_only_its_key_until_expired_or_removed() {
         let (records, clock) = records();
         for name in ["a:80", "b:80"] {
             records.insert((FailureScope::Content, name.into()), ServerState::Fault(refused()), DEFAULT_TTL);

@@ -2,10 +2,10 @@
 //! obtains an anonymous token, caches it until it expires, and sends it only to that registry, never to the target of a
 //! blob redirect.
 //!
-//! Registries count manifest requests per IP address, which all nodes share, and respond with 429 above their limit. No
-//! node of the site then requests another manifest until the `Retry-After` time has passed. Some registries limit
-//! requests for less than a second and give no time, so such a request is retried once, and the pause grows only while
-//! the 429 responses continue.
+//! Registries count manifest requests per public IP address, which all nodes share, and respond with 429 above their
+//! limit. No node of the site then requests another manifest until the `Retry-After` time has passed. Some registries
+//! limit requests for less than a second and send no `Retry-After`, so such a request is retried once, and the pause
+//! grows only while the 429 responses continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,21 +33,21 @@ const TOKEN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Every token counts as at least this many bytes, which also limits the number of tokens.
 const TOKEN_BYTES_MIN: u64 = 4096;
 
-/// Delay before a request is retried after a 429 that names no longer time.
+/// Delay before a request is retried after a 429 whose `Retry-After` is absent or no longer than this delay.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Longest pause after repeated 429 responses that name no time.
+/// Longest pause after repeated 429 responses without `Retry-After`.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum `Retry-After` delay that is honoured. It equals the rate limit window of the largest registry.
-const LIMITED_MAX: Duration = Duration::from_secs(6 * 3600);
+const RATE_LIMIT_PAUSE_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// Cached token servers, anonymous tokens and backoff state for container registries.
 pub(super) struct TokenCache {
     /// The token server of each registry that has required a token.
     servers: Cache<String, Arc<TokenServer>>,
     tokens: Cache<TokenScope, Arc<RegistryToken>, TokenBytes>,
-    /// The last pause of each registry that has responded only with 429 since then.
+    /// The length of the last pause for each registry that has responded only with 429 since that pause.
     backoffs: Cache<String, Duration>,
 }
 
@@ -60,7 +60,7 @@ impl Weighter<TokenScope, Arc<RegistryToken>> for TokenBytes {
     }
 }
 
-/// The scope of a token.
+/// The registry and repository for which a token is valid.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct TokenScope {
     registry: String,
@@ -80,7 +80,7 @@ impl Default for TokenCache {
 }
 
 impl TokenCache {
-    /// Returns the pause after another 429 that names no time: twice the previous pause, up to `BACKOFF_MAX`.
+    /// Returns the pause after another 429 without `Retry-After`: twice the previous pause, up to `BACKOFF_MAX`.
     fn next_backoff(&self, registry: String) -> Duration {
         let pause = (self.backoffs.get(&registry).unwrap_or(RETRY_DELAY) * 2).min(BACKOFF_MAX);
         self.backoffs.insert(registry, pause);
@@ -136,11 +136,12 @@ impl Upstreams {
     ) -> Result<UpstreamResponse, Fault> {
         let url = request.url.clone();
         let is_counted = RegistryPath::parse(url.path()).is_some_and(|content| content.kind == ResourceKind::Manifest);
-        if let Some(fault) = self.0.records.fault(&limit_of(&url)).filter(|_| is_counted) {
+        if let Some(fault) = self.0.records.fault(&rate_limit_key(&url)).filter(|_| is_counted) {
             return Err(fault);
         }
         request.headers.extend(token.map(|token| (AUTHORIZATION, token.bearer.clone())));
-        let named_time = |response: &UpstreamResponse| retry_after(&response.headers, self.0.clock.now(), LIMITED_MAX);
+        let named_time =
+            |response: &UpstreamResponse| retry_after(&response.headers, self.0.clock.now(), RATE_LIMIT_PAUSE_MAX);
         let is_limited = |response: &UpstreamResponse| response.status == StatusCode::TOO_MANY_REQUESTS;
         let mut response = self.send_with_permit(request.try_clone()).await?;
         if is_limited(&response) && named_time(&response).is_none_or(|time| time <= RETRY_DELAY) {
@@ -168,14 +169,14 @@ impl Upstreams {
 
     /// Returns how much longer manifest requests to this URL's registry are paused.
     pub fn remaining_backoff(&self, url: &Url) -> Duration {
-        let record = self.0.records.get(&limit_of(url));
+        let record = self.0.records.get(&rate_limit_key(url));
         record.map_or(Duration::ZERO, |record| record.until.since(self.0.clock.now()))
     }
 
     /// Pauses manifest requests to this URL's registry for `time`.
     pub fn back_off(&self, url: &Url, time: Duration) {
         let fault = Fault::status(url.host(), StatusCode::TOO_MANY_REQUESTS, &HeaderMap::new());
-        self.0.records.insert(limit_of(url), ServerState::Fault(fault), time.min(LIMITED_MAX));
+        self.0.records.insert(rate_limit_key(url), ServerState::Fault(fault), time.min(RATE_LIMIT_PAUSE_MAX));
     }
 
     /// Returns a token for a repository, or `None` if anonymous access is refused. Concurrent callers share one token
@@ -218,7 +219,7 @@ pub fn registry_key(url: &Url) -> KeyHash {
     KeyHash::of(host_of(url).as_bytes())
 }
 
-fn limit_of(url: &Url) -> RecordKey {
+fn rate_limit_key(url: &Url) -> RecordKey {
     (FailureScope::Registry, host_of(url))
 }
 

@@ -23,7 +23,7 @@ const ADDRESSES_MAX: usize = 16;
 /// Maximum number of concurrent lookups. Each occupies a blocking thread, possibly until the resolver times out.
 const LOOKUPS_MAX: usize = 32;
 
-/// How long a result is reused, so that a burst of connections needs only one lookup.
+/// How long a DNS result is reused, so that a burst of connections needs only one lookup.
 const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Timeout for a lookup when an older result is available as a fallback.

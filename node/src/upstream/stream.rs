@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-/// The first bytes of each response are read in at most this size, so that they reach the client quickly. Later reads
-/// fill the caller's whole buffer.
+/// Up to this many bytes at the start of each response are read separately, so that they reach the client quickly.
+/// Later reads fill the caller's whole buffer.
 const FIRST_READ_BYTES: usize = 16 * 1024;
 
 /// A shared counter of the bytes received on a stream. Cheap to clone.
@@ -46,7 +46,7 @@ impl ReceivedBytesCounter {
 pub struct Stream {
     transport: Box<dyn Transport>,
     received: ReceivedBytesCounter,
-    /// Counts this stream as a connection to the parent proxy while it is open. See `crowded`.
+    /// Counts this stream as a connection to the parent proxy while the stream is open. See `parent_limit.rs`.
     _place: Option<Arc<()>>,
 }
 

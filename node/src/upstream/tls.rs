@@ -28,7 +28,7 @@ impl TlsClient {
     /// Performs the TLS handshake and verifies the server's certificate for `host`.
     ///
     /// # Errors
-    /// Fails with `TlsClient`, which contains the reason.
+    /// Fails with `Cause::Tls`, which contains the reason.
     pub(super) async fn handshake(&self, host: &str, stream: Stream) -> Result<Stream, Fault> {
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| tls_fault(host, "the host name is not valid for a TLS certificate"))?;

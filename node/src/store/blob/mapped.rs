@@ -29,7 +29,7 @@ pub(super) const SMALL_FILE_BYTES: u64 = 64 * 1024;
 pub(super) struct MappedFile {
     pub(super) mapping: Arc<Mapping>,
     pub(super) stamp: FileStamp,
-    /// The chaining value of each group.
+    /// The BLAKE3 chaining value of each 64 KiB group of the file.
     pub(super) values: Vec<ChainingValue>,
     pub(super) read: Mutex<VerifiedRanges>,
     /// Whether the whole file has been verified, either while it was written or while it was read.

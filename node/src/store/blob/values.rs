@@ -1,4 +1,4 @@
-//! Loads the chaining values of an object's groups from the `.groups` file next to the object.
+//! Loads the BLAKE3 chaining values of an object's 64 KiB groups from the `.groups` file next to the object.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,12 +10,13 @@ use super::super::files::CacheFiles;
 use super::super::groups::{self, GROUP_BYTES};
 use crate::store::Entry;
 
-/// Returns the stored chaining values if their root matches the object's hash. A missing or damaged list is recomputed
-/// from the content. Returns `None` if the content is unreadable or does not match either.
+/// Returns the chaining values from the `.groups` file if they combine to the object's hash. If that file is missing or
+/// damaged, they are recomputed from the content. Returns `None` if the content is unreadable or does not match the
+/// hash either.
 pub(super) fn load_chaining_values(files: &CacheFiles, entry: &Entry, file: &File) -> Option<Vec<ChainingValue>> {
     let count = usize::try_from(groups::group_count(entry.size)).ok()?;
     if count == 1 {
-        // An object of one group has no stored list. Verify its plain hash, then compute its chaining value.
+        // An object of one group has no `.groups` file. Verify its plain hash, then compute its chaining value.
         let mut bytes = vec![0; usize::try_from(entry.size).ok()?];
         file.read_exact_at(&mut bytes, 0).ok()?;
         return (blake3::hash(&bytes).as_bytes() == &entry.object.0).then(|| vec![groups::chaining_value(0, &bytes)]);

@@ -88,7 +88,8 @@ impl Index {
         self.open_again(&mut db);
     }
 
-    /// Reopens the database after a failed write. If it is being read, reopening is deferred until the next failure.
+    /// Reopens the database after a failed write. If the database is being read, reopening is deferred until the next
+    /// failure.
     pub(super) fn reopen_after_failure(&self) {
         let mut db = self.lock_database();
         // The old handle must release its file lock first.

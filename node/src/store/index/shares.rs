@@ -1,6 +1,6 @@
-//! Disk usage by content type: distributions, container images, Python packages, OSTree and content by digest. The index
-//! stores totals for all but the first. The remainder counts as distributions, which also works for an index written by an earlier
-//! version.
+//! Disk usage by content type: distributions, container images, Python packages, OSTree and content requested by
+//! digest. The index stores a total for each type except distributions. The remaining bytes count as distributions,
+//! which also works for an index written by an earlier version.
 
 use redb::{ReadableTable, Table};
 
@@ -53,7 +53,7 @@ impl UsageCategory {
     }
 }
 
-/// The changes that a batch makes to each sum.
+/// The change in bytes that a batch of index changes makes to each category's total.
 #[derive(Default)]
 pub(super) struct CategoryDeltas([i64; COUNTED_CATEGORIES.len()]);
 
@@ -76,7 +76,7 @@ impl CategoryDeltas {
     }
 }
 
-/// Bytes of each counted share.
+/// The total bytes of each category in `COUNTED_CATEGORIES`.
 pub(super) type CategoryTotals = [u64; COUNTED_CATEGORIES.len()];
 
 fn read_category_totals(totals: &impl ReadableTable<&'static str, u64>) -> Result<CategoryTotals, redb::Error> {

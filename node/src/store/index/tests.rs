@@ -70,7 +70,7 @@ fn totals_stay_correct_with_multiple_committers() {
 }
 
 #[test]
-fn announced_changes_are_seen_before_they_are_written() {
+fn lookups_see_announced_changes_before_the_index_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let index = Index::open(&dir.path().join("index.redb"), Clock::manual(Timestamp(0))).unwrap();
     let on_disk = || index.bytes.load(Ordering::Relaxed);

@@ -94,7 +94,7 @@ impl PartialObject {
         Ok(entry)
     }
 
-    /// Publishes the object without syncing it. Returns the entry and whether it is visible to lookups.
+    /// Publishes the object without syncing it. Returns the entry and whether that entry is visible to lookups.
     pub(in crate::store) fn publish_now(&self) -> Result<(Arc<Entry>, bool), Fault> {
         let sealed = *self.sealed.lock();
         let (object, total) = sealed.ok_or_else(|| Fault::internal("a download was published before it was sealed"))?;

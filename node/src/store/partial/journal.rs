@@ -45,7 +45,8 @@ struct Journal {
 /// earlier versions neither write nor read anything.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct JournalChecksum {
-    /// Number of leading groups that are represented by their chaining values, which the download has already computed.
+    /// Number of leading 64 KiB groups for which the checksum covers the chaining values instead of the bytes. The
+    /// download has already computed those values.
     groups: usize,
     hash: [u8; 32],
 }
@@ -76,7 +77,7 @@ impl JournalChecksum {
 impl PartialObject {
     /// Resumes an interrupted download if its data on disk is intact. Blocks while the data is verified.
     pub(in crate::store) fn resume(store: &Store, key: KeyHash) -> Option<Arc<Self>> {
-        let in_hand = store.guard_key(key);
+        let key_guard = store.guard_key(key);
         let bytes = fs::read(store.files().journal_path(&key)).ok()?;
         let (journal, check_sum) = postcard::take_from_bytes::<Journal>(verify_checksum(&bytes)?).ok()?;
         let plan = ObjectPlan {
@@ -99,7 +100,7 @@ impl PartialObject {
             return None;
         }
         let made = CreatedFile::new(file, plan.total).ok()?;
-        Some(Self::new(store, plan, made.into(), journal.present, in_hand))
+        Some(Self::new(store, plan, made.into(), journal.present, key_guard))
     }
 
     /// Returns whether enough data has arrived and enough time has passed to justify a journal update.

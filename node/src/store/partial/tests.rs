@@ -298,7 +298,7 @@ fn old_journal_is_never_applied_to_newer_download() {
 }
 
 #[tokio::test]
-async fn a_newer_download_of_the_same_key_wins() {
+async fn newer_download_of_same_key_replaces_older_download() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = store_in(&dir);
     let older = store.begin_object(plan(URL, Some(10))).unwrap();

@@ -156,7 +156,7 @@ fn proxy_addresses_of_own_family_are_preferred() {
     let addresses = ["[2001:db8::4]:3129", "192.0.2.4:3129", "[2001:db8::5]:3129"].map(|it| it.parse().unwrap());
     for (own, first) in [(Some("192.0.2.1"), 1), (Some("2001:db8::1"), 0), (None, 0)] {
         let mut sorted = addresses;
-        connect::sort_for(own.map(|own| own.parse().unwrap()), &mut sorted);
+        connect::prefer_own_ip_family(own.map(|own| own.parse().unwrap()), &mut sorted);
         assert_eq!(sorted[0], addresses[first], "{own:?}");
     }
 }

@@ -29,7 +29,7 @@ async fn connection_is_reused_and_hop_by_hop_headers_are_removed() {
 }
 
 #[tokio::test]
-async fn every_response_starts_with_a_small_piece() {
+async fn first_read_of_every_response_body_is_small() {
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n{}", "x".repeat(1_000_000)).leak();
     let origin = Origin::start(vec![vec![Say(response); 3]]).await;
     let client = client();
@@ -165,7 +165,7 @@ async fn broken_body_keeps_failing_and_connection_is_not_reused() {
 }
 
 #[tokio::test]
-async fn hundreds_of_packages_come_over_a_few_connections() {
+async fn hundreds_of_package_requests_share_a_few_connections() {
     let origin = Origin::start(vec![vec![Say(OK_RESPONSE); 400]; 100]).await;
     let (client, origin) = (client(), &origin);
     let fetched = (0..400).map(|i| {

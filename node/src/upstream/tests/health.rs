@@ -1,4 +1,4 @@
-//! Tests of the records about unreachable and busy hosts.
+//! Tests of the health records of unreachable and busy hosts.
 
 use super::*;
 

@@ -48,7 +48,7 @@ async fn plain_http_port_is_reported_as_not_using_tls() {
 }
 
 #[tokio::test]
-async fn tls_with_anything_wrong_fails_closed() {
+async fn any_tls_verification_error_fails_the_request() {
     let (_, foreign_roots) = identity("127.0.0.1", (2000, 2100));
     for (name, years, roots, advice) in [
         ("127.0.0.1", (2000, 2001), None, "renew the certificate"),

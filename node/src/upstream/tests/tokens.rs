@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn trickling_token_times_out() {
+async fn very_slow_token_response_times_out() {
     let challenge = "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Bearer realm=\"/token\"\r\n\
         Connection: close\r\nContent-Length: 0\r\n\r\n";
     let token = Say("HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n");
