@@ -13,7 +13,7 @@ use super::install;
 /// The control socket of the system service.
 pub(super) const SERVICE_SOCKET: &str = "/run/imirror/control.sock";
 
-/// The error when no node is listening on the control socket, or this user is not allowed to connect to it.
+/// The error when no node is listening on the control socket, or this user is not allowed to connect to the socket.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", self.message(Path::new(SERVICE_SOCKET).exists(), Path::new(install::UNIT_PATH).exists(), node_owner()))]
 pub(super) struct NotRunning {

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_degraded_node_still_serves() {
+    fn degraded_health_response_counts_as_a_serving_node() {
         assert!(is_health_response("HTTP/1.1 503 Service Unavailable\r\n\r\ndegraded\nread-only\n"));
         assert!(!is_health_response("HTTP/1.1 503 Service Unavailable\r\n\r\nbusy\n"));
         assert!(!is_health_response("220 mail.example.org ESMTP\r\n"));

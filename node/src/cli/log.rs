@@ -56,8 +56,8 @@ fn parse_log_filter(filter: &str) -> Option<Targets> {
     filter.split(',').all(is_selected).then(|| filter.parse().ok())?
 }
 
-/// Removes the bracketed span and field selectors that older versions accepted. Such a filter now matches the whole
-/// module.
+/// Removes the bracketed span and field selectors, which older versions accepted, from a log filter. The filter then
+/// matches the whole module.
 fn without_spans(filter: &str) -> String {
     let mut parts = filter.split('[');
     let module = parts.next().unwrap_or_default();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_gets_the_level_and_all_fields() {
+    fn journal_lines_have_a_priority_prefix_and_all_fields() {
         let events = || {
             tracing::error!(url = %"http://example.org/a", "no more");
             tracing::warn!("careful");

@@ -403,7 +403,7 @@ struct Output {
 
 /// Parses this process's arguments, runs the subcommand and returns its exit code.
 pub fn main() -> ExitCode {
-    // Package manager hooks run `imirror client` for every download, so it skips the node's larger command line.
+    // Package manager hooks run `imirror client` for every download, so skip the node's much larger argument parser.
     if std::env::args_os().nth(1).is_some_and(|word| word == "client") {
         return imirror_client::cli::main(std::env::args_os().skip(2));
     }
@@ -475,13 +475,13 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
     }
     let load = || load_config(&settings, &ProcessEnvironment::capture());
     let load_for_site = || load().and_then(|loaded| site::check_user(&loaded).map(|()| loaded));
-    let socket_for_reading = || {
+    let socket_for_read_only_command = || {
         let names_node = settings.config.is_some()
             || settings.socket.is_some()
             || settings.state_dir.is_some()
             || settings.set.iter().any(|pair| pair.trim_start().starts_with("state_dir"))
             || ["IMIRROR_SOCKET", "IMIRROR_STATE_DIR"].iter().any(|name| std::env::var_os(name).is_some());
-        readers::socket_for_reading(load().map(|loaded| loaded.config.socket), !names_node)
+        readers::socket_for_read_only_command(load().map(|loaded| loaded.config.socket), !names_node)
     };
     match arguments.verb {
         Command::Run => {
@@ -494,22 +494,22 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
             daemon::run(loaded.config)?;
         }
         Command::Status(output) => {
-            let node = socket_for_reading()?;
+            let node = socket_for_read_only_command()?;
             let (status, health): (Status, Health) =
                 (request(&node, "GET", "/-/api/status")?, request(&node, "GET", "/-/api/health")?);
             print(&status, output, |status| {
                 status::format_status(status, &health, Clock::system().now(), terminal_width())
             })?;
         }
-        Command::Nodes { verb: None, output } => readers::show_nodes(&socket_for_reading()?, output)?,
+        Command::Nodes { verb: None, output } => readers::show_nodes(&socket_for_read_only_command()?, output)?,
         Command::Nodes { verb: Some(readers::NodesCommand::Remove { node, .. }), output } => {
             let removed = readers::remove_node(&load()?.config.socket, node.as_deref())?;
             print(&removed, output, |it| format!("Removed {} from the list of nodes.\n", printable(&it.name)))?;
         }
-        Command::Clients(output) => readers::show_clients(&socket_for_reading()?, output)?,
-        Command::List(arguments) => readers::list_files(&socket_for_reading()?, arguments)?,
-        Command::Why { name, output } => return readers::explain(&socket_for_reading()?, &name, output),
-        Command::Top => return top::run(&socket_for_reading()?),
+        Command::Clients(output) => readers::show_clients(&socket_for_read_only_command()?, output)?,
+        Command::List(arguments) => readers::list_files(&socket_for_read_only_command()?, arguments)?,
+        Command::Why { name, output } => return readers::explain(&socket_for_read_only_command()?, &name, output),
+        Command::Top => return top::run(&socket_for_read_only_command()?),
         Command::Site { verb: SiteCommand::New { force, output } } => {
             print(&site::create_site(&load_for_site()?, force)?, output, site::format_site_info)?;
         }
@@ -524,7 +524,7 @@ fn dispatch(arguments: Arguments) -> anyhow::Result<ExitCode> {
         Command::Uninstall { keep } => write_stdout(&install::uninstall(&Arguments::command(), keep)?)?,
         Command::Lookup { url, output } => {
             let path = format!("/-/api/lookup?{}", percent_encode(&url));
-            let found: Lookup = request(&socket_for_reading()?, "GET", &path)?;
+            let found: Lookup = request(&socket_for_read_only_command()?, "GET", &path)?;
             print(&found, output, |found| screen::format_lookup(found, Clock::system().now()))?;
         }
         Command::Purge { url, repo, output } => {
@@ -699,7 +699,7 @@ fn local_address(loaded: &LoadedConfig) -> String {
     })
 }
 
-/// Returns the client addresses of the running node and of its peers that are up, limited to `NODES_MAX` in total.
+/// Returns the addresses at which the running node and its peers that are up serve clients, at most `NODES_MAX`.
 fn site_addresses(socket: &Path) -> anyhow::Result<Vec<String>> {
     const NODES_MAX: usize = 4;
     let status: Status = request(socket, "GET", "/-/api/status")

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terminal_gets_every_update_and_file_every_tenth() {
+    fn progress_is_shown_on_every_update_in_a_terminal_and_every_ten_percent_in_a_file() {
         let mut terminal = Progress { terminal: true, tenths: 0 };
         assert_eq!(terminal.next_output(1, 1000, "1 of 1000").unwrap(), "\r\x1b[K1 of 1000");
         let mut file = Progress { terminal: false, tenths: 0 };

@@ -56,8 +56,12 @@ fn parse_limit(text: &str) -> Result<usize, String> {
 
 /// Returns the socket for a read-only subcommand: the control socket if this user can open it, and otherwise the public
 /// socket of the same node. With `may_use_service`, the public socket of the system service is the last resort, even if
-/// the configuration is unreadable. If no socket works, the result is such that the error explains why.
-pub(super) fn socket_for_reading(control: anyhow::Result<PathBuf>, may_use_service: bool) -> anyhow::Result<PathBuf> {
+/// the configuration is unreadable. If no socket works, returns `control` unchanged, so that the caller's error
+/// explains why.
+pub(super) fn socket_for_read_only_command(
+    control: anyhow::Result<PathBuf>,
+    may_use_service: bool,
+) -> anyhow::Result<PathBuf> {
     let own = control.iter().flat_map(|control| [control.clone(), public_socket_path(control)]);
     let service = may_use_service.then(|| public_socket_path(Path::new(control::SERVICE_SOCKET)));
     let open = own.chain(service).find(|socket| UnixStream::connect(socket).is_ok());
@@ -94,7 +98,7 @@ pub(super) fn explain(socket: &Path, name: &str, output: Output) -> anyhow::Resu
     Ok(ExitCode::SUCCESS)
 }
 
-/// Takes a node off the site's list. Without `node`, the node at `socket` removes itself.
+/// Removes `node` from the site's list of nodes. If `node` is `None`, the node at `socket` removes itself.
 pub(super) fn remove_node(socket: &Path, node: Option<&str>) -> anyhow::Result<RemovedNode> {
     let query = node.map_or_else(|| "self".into(), |node| format!("node={}", percent_encode(node)));
     let path = format!("/-/api/remove-node?{query}");

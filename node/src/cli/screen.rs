@@ -132,8 +132,7 @@ pub(super) fn purge_result(purged: &PurgeSummary, repo: bool) -> String {
 }
 
 pub(super) fn drain_progress(report: &DrainProgress) -> String {
-    // The count is of files rather than objects, because an object that is cached under several keys counts once per
-    // key.
+    // Say "files" rather than "objects", because an object that is cached under several keys counts once per key.
     format!("{} of {} files, {} handed over", report.objects, report.objects_total, report.handed)
 }
 

@@ -74,8 +74,8 @@ impl Session {
         Ok(line.strip_suffix("\r\n").ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
     }
 
-    /// Waits for `wait` and returns whether the node is still connected. Returns false as soon as the connection
-    /// closes.
+    /// Waits for the duration `wait` and returns whether the node is still connected. Returns false as soon as the
+    /// connection closes.
     pub(super) fn stays_connected(&mut self, wait: Duration) -> bool {
         let waited = self.stream.get_ref().set_read_timeout(Some(wait));
         let read = waited.and_then(|()| self.stream.fill_buf().map(<[u8]>::len));

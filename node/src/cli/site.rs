@@ -27,7 +27,7 @@ const SERVICE_STATE_DIR: &str = "/var/lib/imirror";
 pub(super) struct SiteInfo {
     /// The public ID of the site.
     id: String,
-    /// The public key that clients pin.
+    /// The site's public key, which clients pin.
     key: String,
     /// The secret token that grants membership of the site.
     token: String,
@@ -102,7 +102,7 @@ pub(super) fn show_site(loaded: LoadedConfig) -> anyhow::Result<SiteInfo> {
     }
 }
 
-/// Deletes the site keys of earlier tokens, and returns a message that describes the next step.
+/// Deletes the signing keys of the site's earlier tokens, and returns a message that describes the next step.
 pub(super) fn drop_former_keys(loaded: &LoadedConfig) -> anyhow::Result<String> {
     let state_dir = &loaded.config.state_dir;
     let token = loaded.config.site.token.as_ref().context("this machine has no site token, or it cannot be read")?;
@@ -174,7 +174,7 @@ pub(super) fn read_token(text: &str) -> anyhow::Result<Token> {
     })?)
 }
 
-/// Saves a token from another machine. Returns false if this machine already had the same token.
+/// Saves a site token from another machine. Returns false if this machine already had the same token.
 pub(super) fn save_joined_token(loaded: &LoadedConfig, token: &Token) -> anyhow::Result<bool> {
     let is_new = loaded.config.site.token.as_ref() != Some(token);
     if is_new {
@@ -183,7 +183,7 @@ pub(super) fn save_joined_token(loaded: &LoadedConfig, token: &Token) -> anyhow:
     Ok(is_new)
 }
 
-/// Saves a peer's address, so that the node contacts it first on its next start.
+/// Saves a peer's address, so that the node contacts that peer first when it next starts.
 pub(super) fn save_peer_address(loaded: &LoadedConfig, node: SocketAddr) -> anyhow::Result<()> {
     let file = loaded.config.state_dir.join("peers");
     let met = std::fs::read_to_string(&file).unwrap_or_default();

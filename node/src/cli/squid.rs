@@ -37,13 +37,13 @@ const LOCAL_NODE: &str = "localhost:3142";
 const ICP_PORT: u16 = 3130;
 const FRONT_PORT: u16 = 3129;
 
-/// The polling interval for the state of the nodes. It catches the failures that do not close a connection.
+/// The interval at which the nodes' status is polled. Polling detects the failures that do not close a connection.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time after startup by which a node is expected to have discovered its peers.
 const DISCOVERY_TIME: Duration = Duration::from_secs(5);
 
-/// The maximum size of one batched query, in bytes. A node accepts request lines of up to 64 KiB.
+/// The maximum size of one batched store ID query, in bytes. A node accepts request lines of up to 64 KiB.
 const BATCH_BYTES: usize = 48 * 1024;
 
 #[derive(Debug, Args)]
@@ -244,7 +244,7 @@ struct LiveNodes(Arc<RwLock<LiveNodesState>>);
 #[derive(Default)]
 struct LiveNodesState {
     nodes: Arc<RewriteTargets>,
-    /// The connections to the nodes that supplied the list.
+    /// The connections to the nodes that reported `nodes`.
     probes: Vec<ConnectionProbe>,
 }
 
@@ -310,7 +310,8 @@ impl NodeMonitor {
     }
 }
 
-/// Selects nodes from the status of the node at `at`: only that node, or with `all` every node that is up.
+/// Returns the nodes to which URLs can be rewritten, given the status of the node at the address `at`. That is only
+/// this one node, or every node that is up if `all` is set.
 fn select_nodes<'s>(status: &'s Status, at: &'s str, all: bool) -> impl Iterator<Item = RewriteTarget> + 's {
     let living = status.site.nodes.iter().filter(|node| node.state == "alive" && !node.address.is_empty());
     let is_own = |id: &str| id == status.node.id;

@@ -1,5 +1,5 @@
-//! Formats the output of `imirror status`. The most important information comes first, and the whole fits in 80 columns
-//! and 40 lines. This module does no I/O.
+//! Formats the output of `imirror status`. The most important information comes first, and the output fits in 80
+//! columns and 40 lines. This module does no I/O.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -82,8 +82,8 @@ fn add_problems(screen: &mut Screen, status: &Status, health: &Health) {
         let who = pluralise(status.refused.len() as u64, "client");
         screen.row("refused", &format!("{who} not in `[clients] allow`. Run `imirror clients` for details."));
     }
-    // Sites can share a network, so mention other sites only to a lone node, whose administrator may have forgotten to
-    // join one.
+    // Separate sites can share a network, so mention them only if this node has no peers. Its administrator may then
+    // have forgotten to join a site.
     if !status.has_peers() {
         for site in status.site.other_sites() {
             let (found, advice) = site.split_once(". ").unwrap_or((&site, ""));
@@ -135,7 +135,7 @@ fn add_site_statistics(screen: &mut Screen, status: &Status) {
     screen.row("hits today", &hits);
 }
 
-/// Returns the only rows that do not cover the whole site.
+/// Returns the rows with this node's own statistics. All other rows cover the whole site.
 fn own_statistics_rows(status: &Status) -> Vec<(&'static str, String)> {
     let (cache, traffic) = (&status.cache, &status.traffic);
     let filled = (cache.limit_bytes > 0).then(|| cache.bytes as f64 / cache.limit_bytes as f64);

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn fixed_list_is_marked_and_names_cannot_forge_lines() {
+    fn client_table_marks_fixed_node_lists_and_replaces_control_characters() {
         let client_version = Some("1\nforged\x1b[2J".into());
         let client =
             Client { name: "192.0.2.7".into(), follows_site: Some(false), client_version, ..Client::default() };

@@ -220,13 +220,16 @@ impl Components {
         )
     }
 
-    /// Shuts the node down cleanly: journals unfinished downloads, saves the statistics, notifies the peers and closes
-    /// the store.
+    /// Shuts the node down cleanly: saves unfinished downloads so that they can be resumed, saves the statistics,
+    /// notifies the peers and closes the store.
     pub(super) async fn shut_down(self: &Arc<Self>) {
         self.proxy.services().downloads.suspend_all().await;
         self.save_statistics().await;
         self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
-        tokio::join!(self.exchange_totals(usize::MAX), self.exchange_records(usize::MAX, FINAL_EXCHANGE_TIMEOUT, true));
+        tokio::join!(
+            self.exchange_traffic_totals(usize::MAX),
+            self.exchange_site_records(usize::MAX, FINAL_EXCHANGE_TIMEOUT, true)
+        );
         self.save_site_records(true).await;
         self.site.leave().await;
         self.recorder.write().await;
@@ -266,7 +269,8 @@ fn warn_if_service_cache(dir: &Path) {
     }
 }
 
-/// Loads this node's identity for the site of its token. Without a token, it generates one, which creates a new site.
+/// Loads this node's identity and the site's signing keys. If no token is configured, generates a token, which creates
+/// a new site.
 fn load_identity(config: &mut Config) -> anyhow::Result<(Identity, SiteKeys)> {
     let token = match &config.site.token {
         Some(token) => token.clone(),

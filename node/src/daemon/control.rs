@@ -44,8 +44,8 @@ pub(super) fn bind_control_socket(path: &Path) -> anyhow::Result<UnixListener> {
     })
 }
 
-/// Creates the public socket, unless `[clients] allow` keeps this machine's users from the web UI. The node works
-/// without this socket, so a failure is only logged.
+/// Creates the public socket, unless `[clients] allow` denies this machine access to the web UI. The node works without
+/// this socket, so a failure is only logged.
 pub(super) fn bind_public_socket(components: &Components) -> Option<UnixListener> {
     let (path, clients) = (&components.config.public_socket, &components.config.clients);
     if !clients.permits(Ipv4Addr::LOCALHOST.into()) && !clients.permits(components.own_address()) {

@@ -27,7 +27,7 @@ const FIRST_MONDAY: u64 = 4 * 24 * 3600;
 /// The ages of a machine, in weeks, at which the `N` in `countme=N` increases by one.
 const AGE_BUCKETS: [u64; 3] = [2, 5, 25];
 
-/// The maximum number of remembered clients. Those that were counted longest ago are dropped first.
+/// The maximum number of remembered clients. The clients that were counted longest ago are dropped first.
 const CLIENTS_MAX: usize = 16 * 1024;
 
 /// The maximum number of concurrent `countme` requests. A client that is skipped is counted on its next request.
@@ -63,8 +63,9 @@ impl CountmeReporter {
         }
     }
 
-    /// Counts a dnf client that has requested the top-level metadata of the repository with the mirror list `list`, at
-    /// most once per week. The `countme` request runs in the background, so the client is not delayed.
+    /// Sends a `countme` request to the mirror list URL `list` for a dnf client that has requested the repository's
+    /// top-level metadata. Each client is counted at most once per week. The request runs in the background, so the
+    /// client is not delayed.
     pub(super) fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>) {
         let Some(agent) = agent.filter(|agent| is_dnf(agent)) else { return };
         let Ok(permit) = self.requests.clone().try_acquire_owned() else { return };

@@ -21,8 +21,9 @@ use crate::telemetry::status::DrainProgress;
 /// The maximum number of objects that are offered to peers concurrently.
 const OFFERED_MAX: usize = 32;
 
-/// The maximum number of objects that are cached during a drain and still handed over. Any further ones are skipped.
-const ARRIVED_MAX: usize = 256 * 1024;
+/// The maximum number of objects that are copied to peers although they were cached after the drain had started. Any
+/// further objects are skipped.
+const CACHED_DURING_DRAIN_MAX: usize = 256 * 1024;
 
 /// The state of the drain, if one is in progress.
 #[derive(Clone, Default)]
@@ -66,10 +67,10 @@ impl DrainState {
         }
     }
 
-    /// Queues a newly cached object for handover if the node is draining.
+    /// If the node is draining, queues a newly cached object to be copied to a peer.
     pub(super) fn queue_new_object(&self, key: KeyHash) {
         if let Some(in_progress) = &mut *self.lock_state()
-            && in_progress.arrived.len() < ARRIVED_MAX
+            && in_progress.arrived.len() < CACHED_DURING_DRAIN_MAX
             && in_progress.arrived.insert(key)
         {
             in_progress.progress.objects_total += 1;
@@ -83,7 +84,7 @@ impl DrainState {
     }
 
     /// Offers all cached objects to peers, then waits for the downloads in progress and offers those too. At that point
-    /// the drain is reported as finished, but objects that are cached later are still handed over.
+    /// the drain is reported as finished, but objects that are cached later are still offered.
     async fn hand_over(
         self,
         store: Store,

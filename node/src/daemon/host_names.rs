@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// How long a name, or the absence of one, is remembered.
+/// How long the result of a reverse DNS lookup is cached, even if it found no host name.
 const NAME_TTL: Duration = Duration::from_secs(1800);
 
 /// How long a status request waits for the lookups that it starts. Later results appear in the next status.
@@ -57,8 +57,8 @@ impl HostNames {
         for _ in 0..threads {
             let (permit, queue, names, resolve) = (permits.split(1), queue.clone(), self.names.clone(), self.resolve);
             let now = Instant::now();
-            // A thread of the runtime would delay the node's shutdown until its lookup had timed out. If no thread can
-            // be started, clients are shown by address.
+            // Use a plain thread, because a runtime thread would delay the node's shutdown until its lookup had timed
+            // out. If no thread can be started, clients are shown by address.
             let _ = std::thread::Builder::new().name("reverse DNS".into()).spawn(move || {
                 for address in std::iter::from_fn(|| queue.lock().pop()) {
                     let name = resolve(address).filter(|name| is_host_name(name));
@@ -71,7 +71,8 @@ impl HostNames {
         let _ = tokio::time::timeout(LOOKUP_WAIT, self.threads.acquire_many(THREADS_MAX)).await;
     }
 
-    /// Drops the names of former clients, and returns the addresses to look up, the first one last.
+    /// Drops the host names of all clients that are not in `addresses`, and returns the addresses that need a lookup.
+    /// They are in reverse order, because the lookup threads pop them from the end.
     fn unresolved(&self, mut addresses: Vec<IpAddr>) -> Vec<IpAddr> {
         addresses.truncate(ADDRESSES_MAX);
         let mut names = self.names.lock();
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_plain_names_of_current_clients_are_kept() {
+    async fn only_valid_host_names_of_current_clients_are_kept() {
         let names = HostNames::with_resolver(|address| {
             let names = ["pc1.example.org", "<b>\x1b[2J", "192.0.2.99"];
             names.get(address.to_string().strip_prefix("192.0.2.")?.parse::<usize>().ok()?).map(ToString::to_string)

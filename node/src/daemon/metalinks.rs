@@ -75,7 +75,8 @@ impl Metalinks {
     pub(super) async fn start(self: &Arc<Self>) {
         self.load_saved_lists().await;
         let now = self.clock.now();
-        let begun = self.renew_all(|repo, attempts| repo.name().is_some() || is_refresh_due(attempts, now));
+        let begun =
+            self.refresh_mirror_lists_where(|repo, attempts| repo.name().is_some() || is_refresh_due(attempts, now));
         let waited_for = begun.into_iter().filter(|(repo, _)| repo.name().is_some() && repo.mirrors().is_empty());
         let _ = tokio::time::timeout(FIRST_FETCH_TIMEOUT, join_all(waited_for.map(|(_, renewal)| renewal))).await;
         tasks::spawn("lists of mirrors", self.clone().refresh_periodically());
@@ -94,15 +95,15 @@ impl Metalinks {
                 _ = hurry.changed() => true,
             };
             let now = self.clock.now();
-            self.renew_all(|repo, attempts| {
+            self.refresh_mirror_lists_where(|repo, attempts| {
                 let is_used = repo.name().is_some() || now.since(repo.used_at()) < IDLE_MAX;
                 is_told || is_used && is_refresh_due(attempts, now)
             });
         }
     }
 
-    /// Starts a refresh of each mirror list that `is_wanted` selects, unless one is already in progress.
-    fn renew_all(
+    /// Starts a refresh of each mirror list that `is_wanted` selects, unless that list is already being refreshed.
+    fn refresh_mirror_lists_where(
         self: &Arc<Self>,
         is_wanted: impl Fn(&Repository, RefreshAttempts) -> bool,
     ) -> Vec<(Arc<Repository>, JoinHandle<()>)> {

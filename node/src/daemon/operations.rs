@@ -36,7 +36,7 @@ use crate::telemetry::status::{
 pub(super) use list::RecentScans;
 pub(super) use why::FileHistory;
 
-/// The maximum number of refused clients in the suggested `allow` configuration line.
+/// The maximum number of refused clients that are added to the suggested `[clients] allow` line.
 const SUGGESTED_CLIENTS_MAX: usize = 8;
 
 /// The number of popular packages that the status lists.
@@ -137,11 +137,11 @@ impl Operations for Components {
     }
 
     fn recent_series(&self) -> Series {
-        self.site_recent()
+        self.site_recent_rates()
     }
 
     fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
-        self.site_hours()
+        self.site_hourly_traffic()
     }
 
     fn events(&self) -> &EventBroadcaster {
@@ -367,8 +367,8 @@ impl Components {
         keys.into_iter().flatten()
     }
 
-    /// Converts a URL that an administrator entered to the URL that the node would handle for it. A URL that points at
-    /// a node of this site is translated like a client's request to that node.
+    /// Parses a URL that an administrator entered, and returns the upstream URL that it refers to. For example,
+    /// `http://NODE:3142/HOST/PATH` becomes `http://HOST/PATH` if `NODE` is a node of this site.
     async fn resolve_url(&self, text: &str) -> Result<Url, Fault> {
         let bad = |why: String| Fault::bad_request(format!("{text}: {why}"));
         if !text.contains("://") {
@@ -394,8 +394,8 @@ impl Components {
         if self.points_at_node(&url).await { named(url.path_and_query()) } else { Ok(url) }
     }
 
-    /// Converts a list of nodes to their client addresses, with `None` for this node. Peers without a client address
-    /// are omitted, because they do not serve clients.
+    /// Returns the address at which each of `nodes` serves clients, with `None` for this node. Peers that do not serve
+    /// clients are omitted.
     fn client_addresses(&self, nodes: Vec<(NodeId, Option<SocketAddr>)>) -> Vec<Option<SocketAddr>> {
         let own = self.site.own_node_id();
         let listed = |(node, address): (_, Option<SocketAddr>)| match node == own {

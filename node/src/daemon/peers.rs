@@ -145,7 +145,7 @@ pub(super) fn client_address(member: &MemberStatus) -> String {
     member.client_address.map_or_else(String::new, |address| address.to_string())
 }
 
-/// Returns the version of a node, which can be this one, and its place in the network.
+/// Returns the version, zone, weight and link speeds of a peer or of this node.
 pub(super) fn member_details(components: &Components, node: NodeId) -> MemberDetails {
     let details = components.site.node_details(node);
     MemberDetails {
@@ -211,7 +211,7 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
         let (roster, now) = (components.site_records.roster.lock(), components.clock.now());
         (roster.down_nodes(now), roster.recently_missing(now))
     };
-    let totals = components.recorder.counts_by_node();
+    let totals = components.recorder.traffic_totals_by_node();
     let today_of = |id: &str| totals.get(id).filter(|it| it.is_for_day(history.midnight)).map(|it| it.today);
     nodes.iter_mut().for_each(|node| node.today = today_of(&node.id));
     let with_traffic =
@@ -229,7 +229,8 @@ pub(super) fn site_status(components: &Components, usage: &StoreUsage, address: 
     }
 }
 
-/// Returns the site's traffic by server, and the last known clients of the peers that have no report in `nodes`.
+/// Returns the site's traffic by upstream server, and the last known clients of the peers that have no status report in
+/// `nodes`.
 fn recorded_statistics(components: &Components, nodes: &[Member]) -> (Vec<ServerSavings>, Vec<SiteClient>) {
     let own_servers = components.telemetry.servers_of_all_runs();
     let (roster, statistics) = (components.site_records.roster.lock(), components.site_records.statistics.lock());

@@ -21,7 +21,8 @@ use crate::telemetry::status::{PersistentTotals, Traffic};
 /// The interval between samples, which is also the update interval of the web UI.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The number of samples between writes on an idle node. These writes let the chart show that the node was running.
+/// The number of samples after which an idle node saves its traffic history, so that the chart shows that the node was
+/// running.
 const SAMPLES_PER_WRITE: u32 = 150;
 
 /// The number of samples between exchanges of traffic totals with a peer.
@@ -73,7 +74,7 @@ impl Recorder {
         work(&mut self.history.lock())
     }
 
-    /// Records a sample, and returns this node's up-to-date totals.
+    /// Samples the traffic counters, and returns this node's up-to-date traffic totals.
     pub(super) fn totals(&self, now: Timestamp, traffic: &Traffic) -> PersistentTotals {
         self.record_sample(now, traffic);
         self.with_history(|history| persistent_totals(history, now))
@@ -84,12 +85,12 @@ impl Recorder {
         self.site.lock().site_totals(now.midnight())
     }
 
-    /// Returns the totals of each known node, to be sent to a peer.
-    pub(super) fn counts_by_node(&self) -> TotalsByNode {
+    /// Returns the traffic totals of each known node, to be sent to a peer.
+    pub(super) fn traffic_totals_by_node(&self) -> TotalsByNode {
         self.site.lock().counts().clone()
     }
 
-    /// Returns this node's totals in the form that it reports to peers.
+    /// Returns this node's traffic totals in the form that it reports to peers.
     pub(super) fn own_totals(&self, now: Timestamp) -> PersistentTotals {
         let counted = self.with_history(|history| persistent_totals(history, now));
         self.site.lock().own_totals(&counted)
@@ -100,7 +101,7 @@ impl Recorder {
         self.merge_peer_totals(&TotalsByNode::new(), now);
     }
 
-    /// Merges the totals received from a peer into the site's table, and updates this node's own entry.
+    /// Merges the traffic totals received from a peer into the site's table, and updates this node's own entry.
     pub(super) fn merge_peer_totals(&self, counts: &TotalsByNode, now: Timestamp) {
         let (mut history, mut site) = (self.history.lock(), self.site.lock());
         counts.iter().for_each(|(node, told)| site.merge(node, *told, now));
@@ -108,7 +109,7 @@ impl Recorder {
         site.record_own(&persistent_totals(&history, now), now);
     }
 
-    /// Writes the history to disk if the totals have changed since the last write.
+    /// Writes the traffic history to disk if the totals have changed since the last write.
     pub(super) async fn save_if_changed(&self) {
         let now = (self.with_history(|history| history.total()), self.site.lock().clone());
         if *self.written.lock() != now {
@@ -146,11 +147,11 @@ impl Components {
         self.recorder.with_history(|history| history.series(span, self.clock.wall_time()))
     }
 
-    pub(super) fn own_recent(&self) -> Series {
+    pub(super) fn own_recent_rates(&self) -> Series {
         self.recorder.with_history(|history| history.recent(TimeSpan::Hour, self.clock.wall_time()))
     }
 
-    pub(super) fn own_hours(&self, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
+    pub(super) fn own_hourly_traffic(&self, hours: usize) -> Vec<(Timestamp, TrafficTotals)> {
         self.recorder.with_history(|history| history.hourly_totals(self.clock.wall_time(), hours))
     }
 }
@@ -182,8 +183,8 @@ pub(super) async fn record_periodically(components: Arc<Components>, mut stoppin
         looks += 1;
         if looks.is_multiple_of(SAMPLES_PER_EXCHANGE) {
             tokio::join!(
-                components.exchange_totals(1),
-                components.exchange_records(PEERS_PER_EXCHANGE, REPORT_TIMEOUT, false)
+                components.exchange_traffic_totals(1),
+                components.exchange_site_records(PEERS_PER_EXCHANGE, REPORT_TIMEOUT, false)
             );
         }
         components.save_site_records(looks.is_multiple_of(SAMPLES_PER_WRITE)).await;

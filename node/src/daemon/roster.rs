@@ -1,5 +1,6 @@
-//! The list of all nodes that belong to the site, whether or not they are running. Membership forgets a node as soon as
-//! it stops; the roster keeps it until it is uninstalled or removed on purpose.
+//! The roster, which lists all nodes that belong to the site, whether or not they are running. The cluster protocol
+//! drops a node from its members as soon as the node stops. The roster keeps the node until it is uninstalled or an
+//! administrator removes it.
 //!
 //! Nodes save their rosters and exchange them. Merging is independent of order, so all rosters converge. This module
 //! does no I/O.
@@ -14,7 +15,7 @@ use crate::os::clock::Timestamp;
 use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{DownNode, DownState, MemberDetails, MissingNode};
 
-/// The maximum number of records. Those of the nodes that were seen longest ago are dropped first.
+/// The maximum number of nodes in the roster. The nodes that were seen longest ago are dropped first.
 const RECORDS_MAX: usize = 2048;
 
 /// How long a node that disappeared is also listed in the status field `gone`.
@@ -27,12 +28,12 @@ pub(super) struct NodeRecord {
     profile: NodeProfile,
     last_seen: Timestamp,
     has_stopped: bool,
-    /// Increases when the node is removed and again when it returns, so an odd value means removed. A counter decides
-    /// between the two events even if the clocks of the nodes disagree.
+    /// Increases when the node is removed from the roster and again when it returns, so an odd value means removed.
+    /// Unlike a timestamp, a counter orders these events even if the clocks of the nodes disagree.
     revision: u64,
 }
 
-/// How a node is shown while it is down.
+/// The details of a node that are remembered, so that they can be shown while it is down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct NodeProfile {
@@ -42,10 +43,10 @@ pub(super) struct NodeProfile {
     pub(super) zone: String,
 }
 
-/// The records that one node sends to another.
+/// The roster entries that one node sends to another.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct RosterUpdate {
-    /// The sender's time, with which the receiver converts `last_seen` to its own clock.
+    /// The sender's current time. The receiver uses it to convert `last_seen` to its own clock.
     sent_at: Timestamp,
     records: Vec<NodeRecord>,
 }
@@ -53,7 +54,7 @@ pub(super) struct RosterUpdate {
 #[derive(Debug, Default)]
 pub(super) struct Roster {
     records: BTreeMap<NodeId, NodeRecord>,
-    /// The members at the last observation, and those of them that were connected.
+    /// The site's members at the last call of `observe_members`, and those of them that were connected.
     members: BTreeSet<NodeId>,
     connected: BTreeSet<NodeId>,
     connected_since_start: BTreeSet<NodeId>,
@@ -67,13 +68,14 @@ impl NodeRecord {
 }
 
 impl Roster {
-    /// Restores the records that an earlier run saved.
+    /// Restores the roster that an earlier run saved.
     pub(super) fn from_records(records: Vec<NodeRecord>) -> Self {
         let records = records.into_iter().take(RECORDS_MAX).map(|record| (record.node, record)).collect();
         Self { records, ..Self::default() }
     }
 
-    /// Returns the records to save, or `None` if only times have changed and `include_times` is false.
+    /// Returns the roster entries to save. Returns `None` if at most their `last_seen` times have changed and
+    /// `include_times` is false.
     pub(super) fn take_unsaved(&mut self, include_times: bool) -> Option<Vec<NodeRecord>> {
         let is_due = std::mem::take(&mut self.has_unsaved_change) || include_times && self.records.len() > 1;
         is_due.then(|| self.records.values().cloned().collect())
@@ -93,7 +95,7 @@ impl Roster {
         for (node, profile) in members {
             let Some(profile) = profile else { continue };
             let mut revision = self.records.get(&node).map_or(0, |known| known.revision);
-            // A node that is being uninstalled removes itself while it is still connected. That is not a return.
+            // A node that is being uninstalled removes itself while it is still connected. Do not undo that removal.
             if !connected_before.contains(&node) {
                 revision = revision.saturating_add(revision % 2);
             }
@@ -113,7 +115,8 @@ impl Roster {
         self.drop_oldest();
     }
 
-    /// Returns the records that peers cannot observe for themselves.
+    /// Returns the roster entries that peers cannot observe for themselves: those of nodes that are down or have ever
+    /// been removed.
     pub(super) fn update_for_peers(&self, now: Timestamp) -> RosterUpdate {
         let records = self.records.values().filter(|it| !self.members.contains(&it.node) || it.revision > 0);
         RosterUpdate { sent_at: now, records: records.cloned().collect() }
@@ -126,7 +129,7 @@ impl Roster {
                 self.put(record);
                 continue;
             };
-            // Observations of one shutdown differ by a few seconds, and not every observer received the announcement.
+            // Peers notice the same shutdown a few seconds apart, and some of them may have missed its announcement.
             let gap = record.last_seen.since(known.last_seen).max(known.last_seen.since(record.last_seen));
             let is_same_event = record.revision == known.revision && gap < Duration::from_secs(10);
             if is_same_event && record.has_stopped && !self.connected.contains(&record.node) {
@@ -138,7 +141,7 @@ impl Roster {
         self.drop_oldest();
     }
 
-    /// Takes `node` off the list until it next connects.
+    /// Marks `node` as removed, so that it is not listed until it next connects.
     pub(super) fn remove(&mut self, node: NodeId) {
         if let Some(known) = self.records.get(&node) {
             self.put(NodeRecord { revision: known.revision | 1, ..known.clone() });
@@ -166,7 +169,8 @@ impl Roster {
         down
     }
 
-    /// Returns the nodes that this run has seen disappear within the last day, for the status field `gone`.
+    /// Returns the nodes that disappeared within the last day and while this process was running, for the status field
+    /// `gone`.
     pub(super) fn recently_missing(&self, now: Timestamp) -> Vec<MissingNode> {
         let is_recent = |(node, down): &(NodeId, DownNode)| {
             down.state == DownState::Missing
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_spreads_despite_wrong_clocks_and_ends_when_the_node_returns() {
+    fn node_removal_reaches_peers_despite_wrong_clocks_and_ends_when_the_node_returns() {
         let (mut first, mut ahead) = (Roster::default(), Roster::default());
         observe(&mut ahead, &[(2, 2), (STOPS_CLEANLY, 3)], 9000);
         observe(&mut ahead, &[(2, 2)], 9005);

@@ -1,6 +1,6 @@
-//! What a node keeps about the other nodes of its site, so that it can still show them while they are down: the roster,
-//! and a copy of each node's statistics. Peers exchange both once a minute, while somebody views the status, and when
-//! one of them stops. Older nodes ignore the exchange.
+//! The *site records*, which let a node show its peers while they are down: the roster of all nodes, and a copy of each
+//! node's statistics. Peers exchange both once a minute, whenever somebody views the status, and when a node stops.
+//! Nodes that run older versions ignore the exchange.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,10 +23,11 @@ use crate::telemetry::status::{Client, PersistentTotals, RemovedNode, ServerSavi
 /// The prefix of a query that carries a [`RecordExchange`]. The response is a [`RecordExchange`] too.
 pub(super) const EXCHANGE_QUERY: &str = "records ";
 
-/// The timeout of an exchange that nobody can repeat soon: before a shutdown, or after a removal.
+/// The timeout for an exchange of site records that cannot be repeated soon: before a shutdown, or after a node has
+/// been removed.
 pub(super) const FINAL_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The maximum number of peers whose statistics are kept. A busy peer takes about 300 KB.
+/// The maximum number of peers whose statistics are kept. The statistics of a busy peer take about 300 KB.
 const ARCHIVED_PEERS_MAX: usize = 128;
 
 /// The names of the files in the state directory.
@@ -37,7 +38,8 @@ const STATISTICS_FILE: &str = "traffic-of-peers";
 pub(super) struct SiteRecords {
     pub(super) roster: Mutex<Roster>,
     pub(super) statistics: Mutex<BTreeMap<NodeId, NodeStatistics>>,
-    /// The totals of each peer when the statistics were last saved. The lock also serialises writes to both files.
+    /// The traffic totals of each peer when the statistics were last saved. The lock also serialises writes to
+    /// `ROSTER_FILE` and `STATISTICS_FILE`.
     saved_totals: tokio::sync::Mutex<Vec<TrafficTotals>>,
 }
 
@@ -57,13 +59,14 @@ pub(super) struct NodeStatistics {
 #[serde(default)]
 struct RecordExchange {
     roster: RosterUpdate,
-    /// The sender's statistics. A response omits them if they are unchanged, and a query has them only at shutdown.
+    /// The sender's statistics. A response omits them if they are unchanged, and a query includes them only when the
+    /// sender is shutting down.
     statistics: Option<NodeStatistics>,
-    /// The time and the totals of the receiver's statistics that the sender already has.
+    /// The timestamp and traffic totals of the sender's existing copy of the receiver's statistics.
     known: Option<(Timestamp, TrafficTotals)>,
 }
 
-/// The content of either file. It is ignored after the node has joined another site.
+/// The content of `ROSTER_FILE` or `STATISTICS_FILE`. It is ignored after the node has joined another site.
 #[derive(Serialize, Deserialize)]
 struct SiteFile<T> {
     site: String,
@@ -77,7 +80,7 @@ impl Components {
             let details = peers::member_details(self, node);
             NodeProfile { name, address, version: details.version, zone: details.zone }
         };
-        // Only peers show this node's own record, and they know its address.
+        // Leave this node's own address empty. Only peers display this entry, and they know the address.
         let own = (self.identity.node, Some(profile(self.identity.node, self.config.name.clone(), String::new())));
         // Take the lock first, so that an older list of members cannot overwrite a newer one.
         let mut roster = self.site_records.roster.lock();
@@ -88,9 +91,9 @@ impl Components {
         roster.observe_members(others.chain([own]).collect(), |node| self.site.has_left(node), self.clock.now());
     }
 
-    /// Exchanges records with up to `peers_max` randomly chosen peers. With `is_stopping`, they also receive this
-    /// node's complete statistics.
-    pub(super) async fn exchange_records(&self, peers_max: usize, timeout: Duration, is_stopping: bool) {
+    /// Exchanges the roster and statistics with up to `peers_max` randomly chosen peers. If `is_stopping` is set, the
+    /// peers also receive this node's complete statistics.
+    pub(super) async fn exchange_site_records(&self, peers_max: usize, timeout: Duration, is_stopping: bool) {
         self.update_roster();
         let statistics = is_stopping.then(|| self.own_statistics(Timestamp::default()));
         let exchanges = self.random_peers(peers_max).into_iter().map(|member| {
@@ -99,30 +102,31 @@ impl Components {
             async move {
                 let query = format!("{EXCHANGE_QUERY}{}", serde_json::to_string(&exchange).ok()?);
                 let response = self.site.request_report(member.node, &query, timeout).await?;
-                serde_json::from_slice(&response).ok().map(|response| self.merge_records(response))
+                serde_json::from_slice(&response).ok().map(|response| self.merge_site_records(response))
             }
         });
         join_all(exchanges).await;
     }
 
-    /// Handles the JSON of an [`EXCHANGE_QUERY`]. Returns `None` if it is invalid.
+    /// Merges the JSON of a peer's [`EXCHANGE_QUERY`] and returns the response. Returns `None` if the JSON is invalid.
     pub(super) fn respond_to_exchange(&self, json: &str) -> Option<String> {
         let exchange: RecordExchange = serde_json::from_str(json).ok()?;
         let (known_at, known_total) = exchange.known.unwrap_or_default();
         self.update_roster();
-        self.merge_records(exchange);
-        // The peer needs everything again if this node's clock has been set back.
+        self.merge_site_records(exchange);
+        // Send the complete statistics again if this node's clock has been set back.
         let since = if known_at > self.clock.wall_time() { Timestamp::default() } else { known_at };
         let statistics = Some(self.own_statistics(since)).filter(|own| own.totals.total != known_total);
         serde_json::to_string(&RecordExchange { roster: self.roster_update(), statistics, known: None }).ok()
     }
 
-    /// Takes a node off the site's list. `name` is the name, ID or address of a node that is down; `None` is this node.
+    /// Removes a node from the site's roster. `name` is the name, ID or address of a node that is down, or `None` for
+    /// this node.
     ///
     /// # Errors
     /// Fails unless `name` identifies exactly one node that is down.
     pub(super) async fn remove_from_roster(&self, name: Option<String>) -> Result<RemovedNode, Fault> {
-        self.exchange_records(usize::MAX, FINAL_EXCHANGE_TIMEOUT, false).await;
+        self.exchange_site_records(usize::MAX, FINAL_EXCHANGE_TIMEOUT, false).await;
         let node = name.map_or(Ok(self.identity.node), |name| self.find_down_node(&name))?;
         let name = {
             let mut roster = self.site_records.roster.lock();
@@ -130,7 +134,7 @@ impl Components {
             roster.name_of(node)
         };
         self.save_site_records(false).await;
-        self.exchange_records(usize::MAX, FINAL_EXCHANGE_TIMEOUT, false).await;
+        self.exchange_site_records(usize::MAX, FINAL_EXCHANGE_TIMEOUT, false).await;
         Ok(RemovedNode { name, id: node.to_string() })
     }
 
@@ -148,7 +152,7 @@ impl Components {
         Err(Fault::bad_request(problem))
     }
 
-    /// Restores the records that an earlier run saved.
+    /// Restores the roster and the peers' statistics that an earlier run saved.
     pub(super) async fn restore_site_records(&self) {
         let records = self.read_site_file(ROSTER_FILE).await;
         *self.site_records.roster.lock() = Roster::from_records(records);
@@ -156,7 +160,8 @@ impl Components {
         *self.site_records.statistics.lock() = statistics.into_iter().map(|it| (it.node, it)).collect();
     }
 
-    /// Saves the records if a node has come or gone. With `is_due`, also saves times and traffic that have changed.
+    /// Saves the roster and the peers' statistics if a node has come or gone. If `is_due` is set, also saves them if
+    /// only timestamps or traffic have changed.
     pub(super) async fn save_site_records(&self, is_due: bool) {
         let mut saved_totals = self.site_records.saved_totals.lock().await;
         let Some(records) = self.site_records.roster.lock().take_unsaved(is_due) else { return };
@@ -184,7 +189,7 @@ impl Components {
         NodeStatistics { node: self.identity.node, taken_at: now, totals, traffic, servers, clients }
     }
 
-    fn merge_records(&self, exchange: RecordExchange) {
+    fn merge_site_records(&self, exchange: RecordExchange) {
         self.site_records.roster.lock().merge(exchange.roster, self.clock.now());
         let Some(mut update) = exchange.statistics.filter(|it| it.node != self.identity.node) else { return };
         let now = self.clock.wall_time();

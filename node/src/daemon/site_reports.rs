@@ -29,11 +29,13 @@ const REUSE_AGE_MAX: Duration = Duration::from_millis(1500);
 /// Reports older than this are discarded.
 const AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The number of hours in a report, which older nodes display, and in the month that this node displays.
+/// The hours of traffic history in a status report, which older versions display, and in the month that this node
+/// displays.
 const REPORTED_HOURS: usize = 24;
 const MONTH_HOURS: usize = 31 * 24;
 
-/// The query for a peer's current report. The full traffic history is queried separately, by the name of its span.
+/// The query for a peer's current status report. The full traffic history is queried separately, by the name of its
+/// time span.
 const REPORT_QUERY: &str = "now";
 
 /// The prefix of a query that carries the sender's table of traffic totals. The response is the receiver's table.
@@ -87,7 +89,7 @@ impl Components {
         }
         let (reports, ()) = tokio::join!(
             self.query_all::<NodeReport>(REPORT_QUERY),
-            self.exchange_records(usize::MAX, REPORT_TIMEOUT, false)
+            self.exchange_site_records(usize::MAX, REPORT_TIMEOUT, false)
         );
         *looked = Some(Instant::now());
         for (node, reports) in &reports {
@@ -112,8 +114,8 @@ impl Components {
     }
 
     /// Exchanges the table of traffic totals with up to `nodes` randomly chosen peers.
-    pub(super) async fn exchange_totals(&self, nodes: usize) {
-        let counts = self.recorder.counts_by_node();
+    pub(super) async fn exchange_traffic_totals(&self, nodes: usize) {
+        let counts = self.recorder.traffic_totals_by_node();
         let Ok(query) = serde_json::to_string(&counts).map(|counts| format!("{TOTALS_QUERY}{counts}")) else { return };
         let members = self.random_peers(nodes);
         let reports: Vec<(NodeId, TotalsByNode)> = self.query_peers(members, &query, REPORT_TIMEOUT).await;
@@ -129,7 +131,8 @@ impl Components {
         members
     }
 
-    /// Adds the rates that `peers` reported to `own`, and the recorded rates of all other nodes.
+    /// Adds the rest of the site's transfer rates to `own`: the rates that `peers` reported, and the saved rates of all
+    /// other nodes.
     fn add_peer_series(&self, mut own: Series, span: TimeSpan, peers: &[(NodeId, Series)]) -> Series {
         peers.iter().for_each(|(_, series)| own.add(series));
         for (node, statistics) in self.site_records.statistics.lock().iter() {
@@ -147,20 +150,20 @@ impl Components {
     }
 
     /// Returns the transfer rates in the two most recent intervals, summed over all nodes.
-    pub(super) fn site_recent(&self) -> Series {
+    pub(super) fn site_recent_rates(&self) -> Series {
         let peers: Vec<_> = (self.site_reports.lock_reports().iter())
             .filter_map(|(node, (_, report))| Some((*node, report.recent.clone()?)))
             .collect();
-        self.add_peer_series(self.own_recent(), TimeSpan::Hour, &peers)
+        self.add_peer_series(self.own_recent_rates(), TimeSpan::Hour, &peers)
     }
 
     /// Returns the hourly traffic totals of the whole site for the last month, newest first.
-    pub(super) fn site_hours(&self) -> Vec<(Timestamp, TrafficTotals)> {
+    pub(super) fn site_hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)> {
         self.recorder.record_sample(self.clock.wall_time(), &self.telemetry.traffic());
-        let mut all: BTreeMap<Timestamp, TrafficTotals> = self.own_hours(MONTH_HOURS).into_iter().collect();
+        let mut all: BTreeMap<Timestamp, TrafficTotals> = self.own_hourly_traffic(MONTH_HOURS).into_iter().collect();
         let (statistics, reports) = (self.site_records.statistics.lock(), self.site_reports.lock_reports());
         let recorded = statistics.values().flat_map(|statistics| statistics.traffic.hourly_totals());
-        // Older nodes share no statistics, but report their last day.
+        // Nodes that run older versions share no statistics, but their status reports cover the last day.
         let unrecorded = reports.iter().filter(|(node, _)| !statistics.contains_key(*node));
         for (at, sums) in recorded.chain(unrecorded.flat_map(|(_, (_, report))| report.hours.iter().copied())) {
             let sum = all.entry(at).or_default();
@@ -194,7 +197,7 @@ impl Components {
         }
         if let Some(counts) = query.strip_prefix(TOTALS_QUERY) {
             self.recorder.merge_peer_totals(&serde_json::from_str(counts).ok()?, self.clock.wall_time());
-            return serde_json::to_string(&self.recorder.counts_by_node()).ok();
+            return serde_json::to_string(&self.recorder.traffic_totals_by_node()).ok();
         }
         if query != REPORT_QUERY {
             return self.respond_to_list_query(query).await;
@@ -205,9 +208,9 @@ impl Components {
                 history: self.recorder.own_totals(self.clock.wall_time()),
                 ..Report::from_status(status, self.health())
             },
-            hours: self.own_hours(REPORTED_HOURS),
-            recent: Some(self.own_recent()),
-            counted: self.recorder.counts_by_node(),
+            hours: self.own_hourly_traffic(REPORTED_HOURS),
+            recent: Some(self.own_recent_rates()),
+            counted: self.recorder.traffic_totals_by_node(),
         };
         serde_json::to_string(&report).ok()
     }

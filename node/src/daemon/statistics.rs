@@ -13,18 +13,19 @@ use crate::content::KeyHash;
 use crate::os::tasks;
 use crate::telemetry::status::ServerSavings;
 
-/// The maximum size of a file, in bytes. A larger file is ignored.
+/// The maximum size of a statistics file, in bytes. A larger file is ignored.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The names of the files in the state directory.
-const NAMES_FILE: &str = "names";
+const PACKAGE_POPULARITY_FILE: &str = "names";
 const CLIENTS_FILE: &str = "clients";
 const SERVED_FILE: &str = "served";
 
 /// The content of [`SERVED_FILE`].
 #[derive(Serialize, Deserialize)]
 struct ServedStatistics {
-    /// A cloned machine gets a new identity. It ignores `servers`, which the site counts under the former one.
+    /// The node that saved the file. A cloned machine gets a new identity and ignores `servers`, because the site
+    /// already counts that traffic under the original node.
     node: NodeId,
     servers: Vec<ServerSavings>,
     /// The most recently requested object of each package.
@@ -37,7 +38,7 @@ impl Components {
         let dir = self.config.state_dir.clone();
         let recalled = tasks::run_blocking("read the statistics", move || {
             let read = |name: &str| read_state_file(&dir.join(name)).unwrap_or_default();
-            let names = postcard::from_bytes(&read(NAMES_FILE)).unwrap_or_default();
+            let names = postcard::from_bytes(&read(PACKAGE_POPULARITY_FILE)).unwrap_or_default();
             let clients = serde_json::from_slice(&read(CLIENTS_FILE)).unwrap_or_default();
             (names, clients, serde_json::from_slice::<ServedStatistics>(&read(SERVED_FILE)).ok())
         });
@@ -59,7 +60,10 @@ impl Components {
             latest_objects: self.site.latest_objects(),
         };
         let write = move || {
-            replace_state_file(&dir.join(NAMES_FILE), &postcard::to_allocvec(&names).map_err(io::Error::other)?)?;
+            replace_state_file(
+                &dir.join(PACKAGE_POPULARITY_FILE),
+                &postcard::to_allocvec(&names).map_err(io::Error::other)?,
+            )?;
             replace_state_file(&dir.join(CLIENTS_FILE), &serde_json::to_vec(&clients)?)?;
             replace_state_file(&dir.join(SERVED_FILE), &serde_json::to_vec(&served)?)
         };

@@ -68,7 +68,7 @@ pub fn script(binaries: &BinaryInfo, node: &str) -> String {
     script.replace("@FROM@", &from).replace("@PROGRAMS@", &binaries.checksum_lines())
 }
 
-/// Returns the URL of the script at the node with this `HOST:PORT`.
+/// Returns the URL of the install script at the node with this `HOST:PORT`.
 pub fn script_url(node: &str) -> String {
     format!("http://{node}{URL_DIRECTORY}{SCRIPT}")
 }

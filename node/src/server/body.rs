@@ -18,7 +18,8 @@ use crate::fetch::DownloadReader;
 use crate::proxy::{Proxy, ResponseContent, Segments, StoredContent};
 use crate::upstream::UpstreamBody;
 
-/// Maximum size of one piece. It is large enough to need few calls, and small enough to be fair to other clients.
+/// Maximum size of one piece of a response body. It is large enough to need few calls, and small enough to be fair to
+/// other clients.
 const CHUNK_BYTES: u64 = 2 * 1024 * 1024;
 
 /// A response body for hyper. If it is dropped before its end, the client has disconnected.
@@ -138,7 +139,8 @@ async fn read_from_download(
     (BodySource::Partial(reader), next)
 }
 
-/// Continues a response from upstream after the cached object proved unusable, if upstream still has the same version.
+/// Downloads the rest of a response again after the cached object proved unusable. This works only if upstream still
+/// has the same version.
 async fn read_after_refetch(
     proxy: Proxy,
     stored: StoredContent,

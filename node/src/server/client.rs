@@ -57,8 +57,8 @@ pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) const HEADERS_MAX: usize = 64;
 
-/// The state of one client connection. Responses hold a reference to this instead of the service, because a reference
-/// count shared by all connections would bounce between CPU cores.
+/// The state of one client connection. Responses hold a reference to this struct instead of to `ClientService`, because
+/// a reference count shared by all connections would bounce between CPU cores.
 pub(super) struct Client {
     pub(super) service: Arc<ClientService>,
     pub(super) address: IpAddr,
@@ -77,7 +77,7 @@ type HandlerResult = Result<Response<ResponseBody>, Infallible>;
 /// A ready response or a future that produces one. The future is boxed because hyper moves it.
 pub(super) type ResponseFuture = Either<future::Ready<HandlerResult>, BoxFuture<'static, HandlerResult>>;
 
-/// Marks a response as an error from this node, so another server may still be able to handle the request.
+/// Marks a response as an error that this node generated. Another server may still be able to handle the request.
 #[derive(Clone)]
 pub(super) struct NodeFailure;
 
@@ -271,12 +271,14 @@ impl Client {
     pub(super) fn start_meter<B>(self: &Arc<Self>, request: &Request<B>) -> ResponseMeter {
         let header = |name| request.headers().get(name).cloned();
         let mut meter = ResponseMeter::start(self, self.service.clock.now(), request.method(), header);
-        // Log even targets that cannot be parsed, because administrators search the access log for mistyped URLs.
+        // Log even request targets that cannot be parsed, because administrators search the access log for mistyped
+        // URLs.
         meter.set_target(RequestTarget::Text(request.uri().to_string()), Subject::Other);
         meter
     }
 
-    /// Handles a request. A request that is read ahead has no body.
+    /// Builds the response to a request. The request's body is `None` if the pipeline starts it before hyper has
+    /// reached it.
     pub(super) async fn build_response(
         &self,
         request: Request<Option<Incoming>>,
@@ -322,8 +324,8 @@ pub(super) fn into_http_response(
     meter.record_response(&reply);
     let mut response = Response::new(ResponseBody::new(reply.content, meter));
     if reply.outcome == Outcome::Tunnel {
-        // With any other reason phrase, librepo treats these headers as the file's own and rejects a following
-        // redirect.
+        // With any other reason phrase, librepo mistakes the CONNECT response for the response to its download, and
+        // rejects a following redirect.
         response.extensions_mut().insert(ReasonPhrase::from_static(b"Connection established"));
     }
     if matches!(reply.outcome, Outcome::Error | Outcome::Denied) {

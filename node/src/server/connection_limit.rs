@@ -12,7 +12,8 @@ use tokio::time::timeout;
 /// Timeout for receiving a request's headers, which is also the idle timeout.
 pub(super) const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The idle timeout while all slots are taken. Idle connections also check for that condition at this interval.
+/// The idle timeout while all connection slots are taken. Idle connections also check at this interval whether the
+/// slots are all taken.
 pub(super) const HEAD_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
 
 /// How long a new connection waits for a slot. Beyond `WAITING_MAX`, connections stay in the kernel's accept queue.

@@ -77,7 +77,7 @@ struct IdleTimer {
     is_armed: bool,
 }
 
-/// The result of a request.
+/// The result of handling one request on the fast path.
 enum RequestOutcome {
     Sent,
     Pending,

@@ -28,7 +28,7 @@ pub(super) struct ResponseMeter {
     line: Option<Box<AccessLogDetails>>,
 }
 
-/// The subject of a request.
+/// The URL or other target of a request, as it is logged.
 #[derive(Debug)]
 pub(super) enum RequestTarget {
     Url(Url),
@@ -77,12 +77,13 @@ impl ResponseMeter {
         }
     }
 
-    /// Prevents the request from being counted or logged: its turn has not come yet, or it will be retried.
+    /// Prevents the request from being counted or logged, because it was started ahead in a pipeline or will be
+    /// retried.
     pub(super) fn suspend(&mut self) {
         self.is_suspended = true;
     }
 
-    /// Counts the request again, as one whose turn came at `started`.
+    /// Reverts `suspend`, and sets the request's start time to `started`.
     pub(super) fn resume(&mut self, started: Timestamp) {
         (self.is_suspended, self.started) = (false, started);
     }
@@ -123,7 +124,7 @@ impl ResponseMeter {
         self.client.service.telemetry.count_sent(self.subject, origin, bytes);
     }
 
-    /// Returns the subject of the request, as far as it is known.
+    /// Returns the URL or other target of the request, or an empty string if it is not known yet.
     pub(super) fn target(&self) -> &str {
         self.target.as_str()
     }

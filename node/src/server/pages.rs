@@ -46,8 +46,8 @@ pub trait Operations: Send + Sync {
     fn hourly_traffic(&self) -> Vec<(Timestamp, TrafficTotals)>;
     /// Returns the event broadcaster for the web UI.
     fn events(&self) -> &EventBroadcaster;
-    /// Returns the client addresses of the nodes that are up, least loaded first. `None` stands for this node. `client`
-    /// identifies the client and varies the order of similarly loaded nodes.
+    /// Returns the addresses at which the nodes that are up serve clients, least loaded first. `None` stands for this
+    /// node. `client` identifies the client and varies the order of similarly loaded nodes.
     fn nodes(&self, client: u64) -> Vec<Option<SocketAddr>>;
     /// Like `nodes`, but the order is stable while the site is unchanged, and spreads clients evenly over the nodes.
     fn nodes_for_new_client(&self, client: u64) -> Vec<Option<SocketAddr>>;
@@ -55,7 +55,7 @@ pub trait Operations: Send + Sync {
     fn site_nodes(&self) -> SiteNodes;
     /// Returns the keys that sign the node list.
     fn site_keys(&self) -> &SiteKeys;
-    /// Returns the public key that clients pin.
+    /// Returns the site's public key, which clients pin.
     fn site_key(&self) -> SiteKey {
         self.site_keys().current.public_key()
     }
@@ -65,18 +65,20 @@ pub trait Operations: Send + Sync {
     fn follow_mirror_list<'a>(&'a self, list: &'a Url) -> BoxFuture<'a, Result<Arc<Repository>, Fault>>;
     /// Refreshes a repository's mirror list, waiting only briefly.
     fn refresh_mirror_list<'a>(&'a self, repo: &'a Arc<Repository>) -> BoxFuture<'a, ()>;
-    /// Returns the version of a file that clients currently receive, if it can be determined quickly.
+    /// Returns the version of a file that clients currently receive, for use in a metalink, if it can be determined
+    /// quickly.
     fn metalink_version<'a>(&'a self, key: &'a Url) -> BoxFuture<'a, Option<RepomdVersion>>;
-    /// Reports a client's request for top-level metadata to the mirror list server, as dnf's own list request would.
+    /// Sends dnf's weekly `countme` request to the mirror list server on behalf of a client that has requested
+    /// top-level metadata.
     fn count_client(&self, list: &Url, client: IpAddr, agent: Option<&HeaderValue>);
     fn lookup(&self, url: String) -> BoxFuture<'_, Result<Lookup, Fault>>;
     /// Finds the files that match a package name, file name or URL, and reports how they were served.
     fn explanation_for(&self, name: String) -> BoxFuture<'_, Result<Explanation, Fault>>;
     /// Lists the repository content that the nodes of the site have cached.
     fn list_files(&self, query: ListQuery) -> BoxFuture<'_, Result<FileListing, Fault>>;
-    /// Takes the node with this name, address or ID off the site's list. `None` stands for this node.
+    /// Removes the node with this name, address or ID from the site's list of nodes. `None` stands for this node.
     fn remove_node(&self, node: Option<String>) -> BoxFuture<'_, Result<RemovedNode, Fault>>;
-    /// Returns the Squid store ID for each URL, or `None` if it is the URL itself.
+    /// Returns the Squid store ID for each URL, or `None` where Squid should use the URL itself.
     fn store_ids(&self, urls: Vec<String>) -> Vec<Option<String>>;
     /// Purges a URL, or all URLs with this prefix, on all nodes that are up.
     fn purge(&self, url: String, prefix: bool) -> BoxFuture<'_, Result<PurgeSummary, Fault>>;
@@ -84,7 +86,8 @@ pub trait Operations: Send + Sync {
     fn begin_verify(&self) -> VerifyProgress;
     /// Returns the progress of the verification, or `None` if none was started.
     fn verify_progress(&self) -> Option<VerifyProgress>;
-    /// Triggers the prefetcher. Returns the round count at which the triggered work will be complete.
+    /// Triggers the prefetcher. Returns the value that its count of rounds will have when the triggered round is
+    /// complete.
     fn trigger_prefetch(&self) -> u64;
     /// Returns the packages that the prefetcher has selected, most important first.
     fn prefetches(&self) -> Vec<Prefetch>;
@@ -92,7 +95,7 @@ pub trait Operations: Send + Sync {
     fn begin_import(&self, dir: String) -> ImportProgress;
     /// Returns the progress of the import, or `None` if none was started.
     fn import_progress(&self) -> Option<ImportProgress>;
-    /// Starts handing over the objects that only this node holds, unless a drain is already running. Returns the
+    /// Starts copying the objects that only this node has to its peers, unless a drain is already running. Returns the
     /// progress.
     fn begin_drain(&self) -> DrainProgress;
     /// Returns the progress of the drain, or `None` if the node is not draining.
@@ -248,7 +251,7 @@ pub fn snapshot(operations: &dyn Operations) -> String {
 }
 
 fn with_view(operations: &dyn Operations, show: impl FnOnce(&View<'_>) -> String) -> String {
-    // Read the hours first, so that they never add up to more than the totals in the status.
+    // Read the hourly traffic first, so that it never adds up to more than the totals in the status.
     let (hours, status, health) = (operations.hourly_traffic(), operations.status(), operations.health());
     show(&View { status: &status, health: &health, hours: &hours, now: operations.now() })
 }
@@ -475,7 +478,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn clients_can_read_and_not_change() {
+    async fn network_clients_can_read_pages_but_not_use_administrative_endpoints() {
         let node = FakeNode::default();
         for (path, start) in [
             ("/-/", "<!doctype html>"),

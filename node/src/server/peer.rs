@@ -1,5 +1,5 @@
-//! Serves peers from the cache or from downloads in progress. It starts a download only for a node of another zone
-//! that delegates one (see `fetch/zones.rs`).
+//! Serves peers from the cache or from downloads in progress. A peer's request starts a download only if the peer is in
+//! another zone and delegates the download to this node (see `fetch/zones.rs`).
 //!
 //! The caller provides the stream. Cached bytes are verified before they are sent. If damage is found partway through,
 //! the stream ends and the peer continues from another source.
@@ -115,7 +115,7 @@ impl PeerService {
         // broken rather than busy.
         let get = match timeout(self.0.limits.request, talk.read_request()).await {
             Ok(Ok(Some(get))) => get,
-            // The request type was added in a later version.
+            // The peer runs a later version and sent a request type that this version does not know.
             Ok(Ok(None)) => return talk.send_not_here().await,
             Ok(Err(_)) | Err(_) => return Ok(TransferOutcome::BadRequest),
         };
@@ -222,8 +222,8 @@ impl PeerService {
         let total = reader.download.total_len();
         let response = encode(&plan.url, &plan.head, plan.class, plan.digest.as_ref())
             .map(|description| ResponseFrame::Partial(PartialObjectInfo { description, total }));
-        let can_be_told = total.is_none_or(|total| total <= OBJECT_MAX);
-        let frame = response.filter(|_| can_be_told).and_then(|response| response.encode().ok());
+        let is_size_allowed = total.is_none_or(|total| total <= OBJECT_MAX);
+        let frame = response.filter(|_| is_size_allowed).and_then(|response| response.encode().ok());
         let Some(frame) = frame else { return talk.send_not_here().await };
         talk.send(&frame).await?;
         if get.want == RequestedPart::Head {

@@ -1,4 +1,4 @@
-//! Read-ahead in a client's pipeline.
+//! Starts a client's pipelined HTTP requests early, which is called read-ahead.
 //!
 //! hyper reads a request only after it has sent the previous response, so every miss in a pipeline would cost a round trip
 //! to upstream. A `Pipeline` sees the requests as they arrive and starts those for repository content early. Such a request
@@ -31,11 +31,12 @@ use crate::proxy::read_ahead::{ReadAheadWindow, WindowFeedback};
 use crate::proxy::{ProxyResponse, RequestLineRef};
 use crate::rules::carries_credentials;
 
-/// How far down the queue requests are started. Each response that waits for its turn keeps a file open.
+/// Only this many requests at the front of the queue are started early. Each response that waits to be sent keeps a
+/// file open.
 const DEPTH_MAX: usize = 32;
 
-/// How long a response that stalls its source waits for its turn before it is dropped and requested again. Servers close a
-/// stalled connection after about a minute, which would truncate the response.
+/// How long a response that blocks its upstream connection can wait to be sent before it is dropped and requested
+/// again. Servers close a stalled connection after about a minute, which would truncate the response.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A failed request is retried only if the client has waited less than this for it.
@@ -72,13 +73,14 @@ struct QueuedRequest {
 
 struct StartedRequest {
     request: Request<()>,
-    /// Declared before `turn`, so that a task whose client has disconnected does not take that for its turn.
+    /// This field is declared before `turn` so that it is dropped first. Otherwise the task would mistake a client's
+    /// disconnect for the signal that hyper has reached its request.
     response: oneshot::Receiver<(ProxyResponse, ResponseMeter)>,
-    /// Dropped when the request's turn has come.
+    /// Dropped to signal that hyper has reached this request.
     turn: oneshot::Sender<()>,
 }
 
-/// What follows the requests that `Pipeline::enqueue` has accepted.
+/// The kind of input that follows the requests that `Pipeline::enqueue` has accepted.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum UnparsedInput {
     /// An incomplete request begins at this offset.
@@ -93,7 +95,8 @@ impl Pipeline {
         Arc::new(Self { client, queue: Mutex::default(), tasks: watch::Sender::new(()) })
     }
 
-    /// Appends the requests at the start of `bytes`. A request that `accepts` rejects is a barrier.
+    /// Queues the complete requests at the start of `bytes`, and returns what follows them. Queueing stops at the first
+    /// request that `accepts` rejects.
     pub(super) fn enqueue(&self, bytes: &[u8], accepts: impl Fn(&[u8]) -> bool) -> UnparsedInput {
         split_requests(bytes, |head| {
             let is_accepted = self.client.permitted && accepts(head);
@@ -105,12 +108,12 @@ impl Pipeline {
     }
 
     /// Returns whether a request is queued.
-    pub(super) fn has_queue(&self) -> bool {
+    pub(super) fn has_queued_requests(&self) -> bool {
         !self.queue.lock().requests.is_empty()
     }
 
-    /// Drops the queue unless `head` is its first request. Otherwise a queued request was handled elsewhere.
-    pub(super) fn clear_unless_next(&self, head: &[u8]) {
+    /// Clears the queue unless `head` is its first request. A different first request has been handled elsewhere.
+    pub(super) fn clear_queue_unless_next(&self, head: &[u8]) {
         let queue = &mut *self.queue.lock();
         if queue.requests.front().is_some_and(|first| *first.head != *head) {
             queue.requests.clear();
@@ -123,7 +126,7 @@ impl Pipeline {
         self.queue.lock().requests.iter().map(|queued| queued.head.len()).sum()
     }
 
-    /// Starts as many queued requests as the window allows. The task is woken when more can be started.
+    /// Starts as many queued requests as the read-ahead window allows. The task is woken when more can be started.
     pub(super) fn start_queued(&self, cx: &mut Context<'_>) {
         let queue = &mut *self.queue.lock();
         loop {
@@ -135,7 +138,7 @@ impl Pipeline {
             }
             let Some(queued) = queue.requests.get_mut(queue.considered) else { return };
             queue.considered += 1;
-            if let Some(request) = parse_request(&queued.head).filter(|request| self.is_worth_starting(request)) {
+            if let Some(request) = parse_request(&queued.head).filter(|request| self.is_worth_reading_ahead(request)) {
                 let ((turn, is_turn), (respond, response)) = (oneshot::channel(), oneshot::channel());
                 let work = read_ahead(self.client.clone(), request.clone(), is_turn, respond, self.tasks.subscribe());
                 queue.running.push(tasks::spawn("read ahead", work));
@@ -144,7 +147,7 @@ impl Pipeline {
         }
     }
 
-    fn is_worth_starting(&self, request: &Request<()>) -> bool {
+    fn is_worth_reading_ahead(&self, request: &Request<()>) -> bool {
         let service = &self.client.service;
         let line = RequestLineRef::from_request(request.method(), request.uri(), request.headers());
         line.is_none_or(|line| service.proxy.fast_path_hit(line, self.client.address, service.clock.now()).is_none())
@@ -153,7 +156,7 @@ impl Pipeline {
 
     /// Responds to the request that hyper has reached, which is the first one in the queue unless the queue is empty.
     pub(super) fn handle(self: &Arc<Self>, request: Request<Incoming>) -> ResponseFuture {
-        let (started, has_company) = {
+        let (started, has_other_requests) = {
             let queue = &mut *self.queue.lock();
             queue.considered = queue.considered.saturating_sub(1);
             queue.is_paused = false;
@@ -162,7 +165,7 @@ impl Pipeline {
         };
         // A response is used only if hyper has parsed exactly the same request.
         let started = started.filter(|started| is_same_request(&started.request, &request));
-        let may_need_retry = || has_company && is_bodiless(&request) && is_for_repository(&request);
+        let may_need_retry = || has_other_requests && is_bodiless(&request) && is_for_repository(&request);
         if started.is_none() && !may_need_retry() {
             return self.client.handle(request);
         }
@@ -201,8 +204,8 @@ impl Pipeline {
             Some(prepared) => prepared,
             None => handle(client, request.clone()).await,
         };
-        let had_company = was_started || self.tasks.receiver_count() > 0;
-        if reply.may_be_overload() && had_company && clock.now().since(waiting.started()) < RETRY_WITHIN {
+        let had_other_requests = was_started || self.tasks.receiver_count() > 0;
+        if reply.may_be_overload() && had_other_requests && clock.now().since(waiting.started()) < RETRY_WITHIN {
             drop(reply);
             self.queue.lock().is_paused = true;
             let _ = timeout(DRAIN_TIMEOUT, self.tasks.closed()).await;
@@ -221,7 +224,7 @@ async fn handle(client: &Arc<Client>, request: Request<()>) -> (ProxyResponse, R
     client.build_response(request.map(|()| None), meter).await
 }
 
-/// Handles a request before its turn, and holds a slot until the body has arrived.
+/// Handles a request before hyper has reached it, and holds a read-ahead slot until the response body has arrived.
 async fn read_ahead(
     client: Arc<Client>,
     request: Request<()>,
@@ -229,7 +232,7 @@ async fn read_ahead(
     mut respond: oneshot::Sender<(ProxyResponse, ResponseMeter)>,
     _running: watch::Receiver<()>,
 ) -> WindowFeedback {
-    // A request that the client is waiting for needs no slot.
+    // A request that the client is already waiting for needs no read-ahead slot.
     let slot = tokio::select! {
         biased;
         _ = &mut is_turn => None,
@@ -255,7 +258,8 @@ async fn read_ahead(
     }
 }
 
-/// Passes each complete request at the start of `bytes` to `accept`, until it reaches a barrier or `accept` returns false.
+/// Passes each complete request at the start of `bytes` to `accept`, until `is_barrier` is true for a request or
+/// `accept` returns false.
 fn split_requests(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> UnparsedInput {
     let mut at = 0;
     while at < bytes.len() {
@@ -327,13 +331,13 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_request_is_left_for_later() {
+    fn incomplete_pipelined_request_is_not_queued() {
         assert_eq!(count(&GET.repeat(2)), (2, UnparsedInput::Incomplete(2 * GET.len())));
         assert_eq!(count(&format!("{GET}GET /b.deb HTTP/1.1\r\nHo")), (1, UnparsedInput::Incomplete(GET.len())));
     }
 
     #[test]
-    fn nothing_is_queued_after_a_barrier() {
+    fn nothing_is_queued_after_a_request_that_forbids_read_ahead() {
         for barrier in [
             "DELETE /a.deb HTTP/1.1",
             "CONNECT example.org:443 HTTP/1.1",
@@ -348,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn only_anonymous_gets_of_repository_content_are_started() {
+    fn only_anonymous_gets_of_repository_content_are_read_ahead() {
         for (head, expected) in [
             ("GET http://example.org/pool/a_1_all.deb HTTP/1.1", true),
             ("GET /HTTPS///example.org/dists/stable/InRelease HTTP/1.1", true),

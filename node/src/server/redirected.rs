@@ -36,7 +36,8 @@ pub(super) enum Addressee {
     Node,
     /// The request is for this URL on another server.
     Server(Url),
-    /// The target is currently unknown. The node handles the request itself if the path is valid on a node.
+    /// It is currently unknown whether the host is a node. This node handles the request itself if the path is valid on
+    /// a node.
     Either(Url),
 }
 
@@ -88,7 +89,8 @@ impl ClientService {
 
     async fn probe_for_node(&self, url: &Url, client: IpAddr) -> Option<bool> {
         let upstreams = &self.proxy.services().upstreams;
-        // A host that resolves to this machine or to the client, which is then a reverse proxy, refers to this node.
+        // The host name refers to this node if it resolves to this machine, or to the client, which is then a reverse
+        // proxy.
         let is_near = |address: &IpAddr| address.to_canonical() == client || net::is_local(*address);
         if upstreams.resolved_addresses(url.host()).await.iter().any(is_near) {
             return Some(true);
@@ -125,10 +127,10 @@ fn url_at_host(uri: &Uri, headers: &HeaderMap) -> Option<Url> {
 /// Returns whether a health response comes from a node, or `None` if it may be an error from the parent proxy.
 async fn is_node(response: UpstreamResponse) -> Option<bool> {
     let is_refusal = response.status.is_server_error() || matches!(response.status.as_u16(), 403 | 407);
-    let may_be_of_parent = is_refusal && matches!(response.via, Hop::Parent(_));
+    let may_be_from_parent_proxy = is_refusal && matches!(response.via, Hop::Parent(_));
     let page = read_small_response(response).await.ok()?;
     let is_node = page.body.starts_with(b"ok\n") || page.body.starts_with(b"degraded\n");
-    (is_node || !may_be_of_parent).then_some(is_node)
+    (is_node || !may_be_from_parent_proxy).then_some(is_node)
 }
 
 #[cfg(test)]
@@ -137,7 +139,7 @@ mod tests {
     use http::HeaderValue;
 
     #[test]
-    fn only_port_80_is_redirected() {
+    fn only_path_requests_for_port_80_can_come_from_a_firewall_redirect() {
         let url = |uri: &'static str, hosts: &[&'static str]| {
             let headers = hosts.iter().map(|host| (HOST, HeaderValue::from_static(host))).collect();
             url_at_host(&Uri::from_static(uri), &headers).map(|url| url.to_string())

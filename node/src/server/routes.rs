@@ -62,8 +62,8 @@ impl ClientService {
         match target? {
             Target::Resource(url) => {
                 let named = self.repos.resolve(&url);
-                // Rewrite index pages only for direct requests. A proxy client needs the links to point to the original
-                // index.
+                // Rewrite Python index pages only for direct requests. A proxy client needs the links to point to the
+                // original index.
                 if names_node && indexes::is_page(&url, headers) {
                     let (asked, _) = client_request(request, url, named, meter);
                     return Ok(indexes::handle(&self.proxy, &asked).await);
@@ -160,7 +160,8 @@ impl ClientService {
         Ok(ProxyResponse { content: live.map_or(reply.content, ResponseContent::Live), ..reply })
     }
 
-    /// Serves a file from the repository of a mirror list. For the path `/`, returns the mirrors themselves.
+    /// Serves the file at the path `rest` from the mirrors in the mirror list `list`. For the path `/`, returns the
+    /// URLs of those mirrors.
     async fn serve_mirror_list_path(
         &self,
         request: Request<Option<Incoming>>,
@@ -185,7 +186,8 @@ impl ClientService {
         Ok(self.forward(request, named.sources[0].clone(), named, meter).await)
     }
 
-    /// Serves a path that is above the client's repository, or that starts with a host name without a domain.
+    /// Serves a path that lies outside the base directory of the client's repository, or that starts with a host name
+    /// without a domain.
     async fn forward_above_repo(
         &self,
         request: Request<Option<Incoming>>,
@@ -285,8 +287,8 @@ fn page_response(page: Response<Bytes>) -> ProxyResponse {
     ProxyResponse { status: parts.status, headers: parts.headers, content, outcome: Outcome::Own, from: None }
 }
 
-/// Redirects to the page at the node's IP address. This defeats DNS rebinding, because the browser treats the target as
-/// a different origin.
+/// Redirects to the same page at the node's IP address. This defeats DNS rebinding, because the browser treats the IP
+/// address as a different origin.
 fn redirect_to_own_address(path: &str, local: Option<SocketAddr>) -> Result<ProxyResponse, Fault> {
     let foreign = || Fault::bad_request("this page is available only at the node's address or its configured `name`");
     let local = local.ok_or_else(foreign)?;

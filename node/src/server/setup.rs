@@ -75,7 +75,7 @@ pub(super) async fn respond(path: &str, site: impl FnOnce() -> SiteForClient) ->
     Some(text_response(StatusCode::OK, "text/x-shellscript; charset=utf-8", script))
 }
 
-/// Returns a script that prints `why` and fails. Client scripts match on its first line.
+/// Returns a shell script that prints `why` and fails. Scripts on clients recognise it by its first line.
 pub(super) fn error_script(why: &str) -> String {
     let line = why.trim_end().replace('\n', " ");
     format!("# Refused: {line}\ncat >&2 <<'END'\n{}\nEND\nexit 1\n", why.trim_end())

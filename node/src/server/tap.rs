@@ -20,13 +20,13 @@ use crate::os::sendfile::SendfileStream;
 /// The number of bytes that are read ahead in one call.
 const READ_MAX: usize = 4096;
 
-/// Clones refer to the same stream.
+/// A client's stream that also passes incoming requests to the `Pipeline`. Clones refer to the same stream.
 #[derive(Clone)]
 pub(super) struct PipelineTap(Arc<Mutex<TapInner>>);
 
 struct TapInner {
     stream: SendfileStream,
-    /// `None` after a barrier: from then on, the tap does not know where requests begin.
+    /// `None` after an `UnparsedInput::Barrier`, because the tap then no longer knows where requests begin.
     pipeline: Option<Arc<Pipeline>>,
     /// The beginning of a request that has not arrived completely.
     incomplete: Vec<u8>,
@@ -44,8 +44,8 @@ impl PipelineTap {
     pub(super) fn poll_disconnect(&self, cx: &mut Context<'_>) -> Poll<()> {
         let inner = &mut *self.0.lock();
         // While nothing is queued, hyper is still reading from the stream itself.
-        let has_queue = inner.pipeline.as_ref().is_some_and(|pipeline| pipeline.has_queue());
-        while (has_queue || !inner.incomplete.is_empty()) && inner.unread.len() < HEAD_BYTES_MAX {
+        let has_queued_requests = inner.pipeline.as_ref().is_some_and(|pipeline| pipeline.has_queued_requests());
+        while (has_queued_requests || !inner.incomplete.is_empty()) && inner.unread.len() < HEAD_BYTES_MAX {
             let mut space = [MaybeUninit::uninit(); READ_MAX];
             let mut buf = ReadBuf::uninit(&mut space);
             if ready!(inner.poll_read(cx, &mut buf)).is_err() || buf.filled().is_empty() {

@@ -10,7 +10,8 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep};
 
-/// At least `WINDOW_BYTES_MIN` bytes must arrive in each interval of this length. Web servers allow similar pauses.
+/// An upload is aborted unless at least `WINDOW_BYTES_MIN` bytes arrive in each interval of this length. Web servers
+/// allow similar pauses.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
 const WINDOW_BYTES_MIN: u64 = 1024;
 

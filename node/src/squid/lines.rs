@@ -15,7 +15,7 @@ use std::net::IpAddr;
 pub const LINE_BYTES_MAX: usize = 32 * 1024;
 
 /// Maximum number of digits in a channel number.
-const CHANNEL_MAX: usize = 20;
+const CHANNEL_DIGITS_MAX: usize = 20;
 
 /// A parsed request from Squid to a helper program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub fn channel_id(line: &[u8]) -> Option<&str> {
 }
 
 fn is_channel(word: &str) -> bool {
-    (1..=CHANNEL_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_digit())
+    (1..=CHANNEL_DIGITS_MAX).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 /// Appends a response line to `out`.

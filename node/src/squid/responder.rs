@@ -22,8 +22,8 @@ use crate::telemetry::Telemetry;
 /// Maximum number of concurrent lookups. Further queries immediately get `IcpResponse::MissNoFetch`.
 const LOOKUPS_MAX: usize = 256;
 
-/// Timeout for a lookup, after which it counts as a miss. Squid waits about two seconds at most, and its client waits
-/// too.
+/// Timeout for a cache lookup, after which the query counts as a miss. Squid waits about two seconds at most, and its
+/// client waits too.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The socket buffer size for datagrams that are waiting to be processed, in bytes.
@@ -71,8 +71,8 @@ impl IcpResponder {
                     datagrams.for_each(|datagram| self.handle_datagram(&socket, &lookups, datagram, requester));
                 }
                 Err(error) => {
-                    // A rejected response shows up as a socket error. Pause briefly so that a broken socket cannot
-                    // cause a busy loop.
+                    // A response that the receiver rejected shows up as a socket error. Pause briefly so that a broken
+                    // socket cannot cause a busy loop.
                     tracing::debug!(%error, "ICP");
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }

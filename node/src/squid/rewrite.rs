@@ -12,7 +12,7 @@ use crate::family::classify;
 /// Maximum number of clients that `ProxiedClients` tracks. An evicted client is redirected to a node once more.
 const CLIENTS_MAX: usize = 16 * 1024;
 
-/// The nodes that are currently available for requests.
+/// The nodes to which URLs can currently be rewritten.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RewriteTargets(Vec<RewriteTarget>);
 

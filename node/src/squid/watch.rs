@@ -18,8 +18,8 @@ pub enum WatchAction {
 /// A state machine that keeps Squid's configuration snippet up to date with as few reloads as possible.
 #[derive(Debug)]
 pub struct SnippetWatcher {
-    /// The minimum time between reloads. The file must also have been outdated for this long, so that a node's restart
-    /// causes no reload.
+    /// The minimum time between reloads of Squid. The file must also have been outdated for this long, so that a node's
+    /// restart causes no reload.
     interval: Duration,
     written: Option<String>,
     /// Whether the file has changed since Squid last loaded it.

@@ -58,8 +58,8 @@ impl ClientConfigArgs {
 
     /// Rejects flags that have no effect without `--apply` or `--undo`.
     fn check(&self) -> Result<(), UsageError> {
-        let is_in_vain = self.dry_run || !self.base.is_empty() || self.root != Path::new("/");
-        match self.modifies_system() || !is_in_vain {
+        let has_apply_only_flags = self.dry_run || !self.base.is_empty() || self.root != Path::new("/");
+        match self.modifies_system() || !has_apply_only_flags {
             true => Ok(()),
             false => Err(UsageError("--dry-run, --root and --base require --apply or --undo".into())),
         }

@@ -101,8 +101,8 @@ pub(super) fn run_checks(config: &Config) -> Vec<Finding> {
     findings
 }
 
-/// Warns that the service is stopped. It has fewer permissions than root, so checks that pass here can still fail for
-/// it.
+/// Warns that the service is stopped. The service has fewer permissions than root, so it can fail to start even if
+/// every check passes for root.
 fn stopped_service() -> Finding {
     let advice = "Start it with `systemctl start imirror`, or run `journalctl -u imirror` to see why it stopped.";
     warn("service", "the imirror service is installed but not running", advice)
@@ -187,7 +187,7 @@ fn missing_dir_finding(subject: &'static str, path: &Path) -> Finding {
     fail(subject, format!("the directory {} is missing, and the node cannot create it", path.display()), advice)
 }
 
-/// Turns a passed directory check into a warning if the file system cannot map files, which makes serving slower.
+/// Turns a passed directory check into a warning if the file system lacks `mmap`. Serving is slower without it.
 fn check_mmap(dir: Finding, path: &Path) -> Finding {
     if dir.verdict != Verdict::Ok || !disk::supports_mmap(path).is_ok_and(|maps| !maps) {
         return dir;
@@ -355,7 +355,7 @@ fn check_udp_buffers(most: Option<u64>) -> Finding {
     }
 }
 
-/// Returns the addresses of other nodes: the seeds, followed by known members that have not left the site.
+/// Returns the addresses of other nodes: `[site] seeds`, followed by the known members that have not left the site.
 fn known_nodes(config: &Config) -> Vec<SocketAddr> {
     let met = std::fs::read_to_string(config.state_dir.join("peers")).unwrap_or_default();
     let named = config.site.seeds.iter().map(String::as_str).chain(met.lines());

@@ -31,7 +31,8 @@ fn send_query() -> std::io::Result<()> {
     UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.send_to(&[0; 12], MDNS_ADDRESS).map(|_| ())
 }
 
-/// `tried` holds the interfaces that support multicast or the reason for the failure. It is `None` if mDNS is disabled.
+/// Builds the finding for multicast discovery. `tried` holds the interfaces that support multicast or the reason for
+/// the failure, and is `None` if mDNS is disabled. `seeds` is the number of entries in `[site] seeds`.
 fn multicast_finding(tried: Option<Result<String, String>>, seeds: usize) -> Finding {
     let advice = "If the site has several nodes, add one of the others to `[site] seeds`.";
     match (tried, seeds) {
@@ -92,7 +93,8 @@ fn drops_by_default(chains: &str) -> bool {
     chains.lines().any(|line| line.contains("hook input") && line.contains("policy drop"))
 }
 
-/// `front` is the address on which the node accepts clients of the central proxy.
+/// Builds the finding for the firewall, which lists the ports that must be open. `front` is the address on which the
+/// node accepts clients of the central proxy.
 fn firewall_finding(found: Firewall, listen: SocketAddr, front: Option<SocketAddr>) -> Finding {
     let front =
         front.map(|front| format!(", {}/tcp for clients of the central proxy", front.port())).unwrap_or_default();

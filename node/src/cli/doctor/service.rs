@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use super::{Finding, fail, missing_dir_finding, nearest_existing_dir};
 
-/// The relevant properties of the unit, as reported by `systemctl show`.
+/// The properties of the systemd unit that affect write access, as reported by `systemctl show`.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ServiceUnit {
     user: String,

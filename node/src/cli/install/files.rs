@@ -109,8 +109,8 @@ impl ReplacedFiles {
         self.0.is_empty()
     }
 
-    /// Installs the binaries for other architectures from `source`. An upgrade first removes the previous ones, so that
-    /// clients never get a binary of another version than their setup script.
+    /// Installs the binaries for other architectures from the directory `source`. An upgrade first removes the old
+    /// binaries, so that a client never gets a binary and a setup script of different versions.
     pub(super) fn install_other_binaries(&mut self, source: Option<&Path>) -> io::Result<()> {
         if self.0.iter().any(|(path, previous)| path == Path::new(BINARY_PATH) && previous.is_some()) {
             for path in binaries_in(Path::new(OTHER_BINARIES)).into_values() {

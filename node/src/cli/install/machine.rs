@@ -15,8 +15,8 @@ use crate::os::process;
 /// its index may have to read the whole cache.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
-/// The name of the service account. Its home directory, `SERVICE_HOME`, distinguishes it from a person with the same
-/// name.
+/// The name of the service account. Its home directory, `SERVICE_HOME`, distinguishes it from a person's account with
+/// the same name.
 pub(super) const SERVICE_USER: &str = "imirror";
 const SERVICE_HOME: &str = "/var/lib/imirror";
 

@@ -57,7 +57,7 @@ pub(super) struct InstallArgs {
 }
 
 impl InstallArgs {
-    /// Returns a message with the command that makes the service take over the node that `user` has run.
+    /// Returns a message with the command that moves the cache and site membership of `user`'s node to the service.
     fn takeover_hint(&self, user: &str) -> String {
         let install = match &self.from {
             Some(from) => format!("curl -fsS {from}/install | sudo sh -s --"),
@@ -197,8 +197,9 @@ fn is_running_as_requested(config: &Config, token: Option<&Token>, peer: Option<
         && request(&config.socket, "GET", "/-/api/status").is_ok_and(is_as_requested)
 }
 
-/// Decides whether the service takes over a user's node. Returns the node to take over, if any. If a node was found but
-/// there is no terminal to confirm the takeover, the second value is its user's name instead.
+/// Decides whether the service takes over the cache and site membership of a node that a user started manually. Returns
+/// that node, if so. If a node was found but there is no terminal to ask for confirmation, the second value is its
+/// user's name instead.
 fn choose_takeover(options: &InstallArgs, has_node: bool) -> anyhow::Result<(Option<UserNode>, Option<String>)> {
     if let Some(user) = &options.take_over {
         return Ok((Some(UserNode::for_user(user)?), None));
@@ -299,7 +300,8 @@ pub(super) fn uninstall(command: &Command, keep: bool) -> anyhow::Result<String>
     if !Path::new(BINARY_PATH).exists() && !Path::new(UNIT_PATH).exists() {
         bail!("imirror is not installed on this machine");
     }
-    // A node that is not running cannot tell its peers. They list it until somebody runs `imirror nodes remove`.
+    // A node that is not running cannot notify its peers. They then list it as down until somebody runs `imirror nodes
+    // remove`.
     let _ = readers::remove_node(Path::new(control::SERVICE_SOCKET), None);
     disable_service()?;
     let installed = files::files_to_install(command)?.into_iter().map(|(path, _)| path);

@@ -73,7 +73,7 @@ fn stop_node(node: &UCred, state: &Path) -> anyhow::Result<()> {
     bail!("the running node did not stop. Stop process {} and try again.", node.pid)
 }
 
-/// A user who has run a node manually, and whose files the service can take over.
+/// A user who has run a node manually. The service can take over that node's cache and state directory.
 pub(super) struct UserNode(User);
 
 impl UserNode {
@@ -85,8 +85,8 @@ impl UserNode {
         let user = User::look_up(name).with_context(|| format!("there is no user `{name}` on this machine"))?;
         let state = user.home.join(SERVICE_DIRS[0].1);
         // Reject symbolic links, because they could point to files that do not belong to this user.
-        let is_his = fs::symlink_metadata(&state).is_ok_and(|state| state.is_dir() && state.uid() == user.id);
-        if !is_his || !state.join("node.key").exists() {
+        let is_owned_by_user = fs::symlink_metadata(&state).is_ok_and(|state| state.is_dir() && state.uid() == user.id);
+        if !is_owned_by_user || !state.join("node.key").exists() {
             bail!("user {name} has not run a node on this machine: no node was found in {}", state.display());
         }
         Ok(Self(user))
@@ -144,7 +144,7 @@ struct MovedFile {
     is_copy: bool,
 }
 
-/// A record of the files that a takeover has moved, so that it can be committed or rolled back.
+/// The files that were moved from a user's node to the service, so that the move can be committed or rolled back.
 pub(super) struct Takeover {
     user: User,
     moves: Vec<MovedFile>,

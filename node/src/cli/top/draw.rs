@@ -90,7 +90,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
         _ => 3,
     };
     let chart_height = if rows_of_bars == 0 { 0 } else { 1 + rows_of_bars * SOURCES.len() as u16 };
-    let [head, trouble_area, figures_area, chart_area, tabs_area, panels_area, detail, foot] = Layout::vertical([
+    let [head, problem_area, figures_area, chart_area, tabs_area, panels_area, detail, foot] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(u16::try_from(problem.len()).unwrap_or(u16::MAX)),
         Constraint::Length(3),
@@ -103,7 +103,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, now: Timestamp, theme: 
     .areas(area);
     let lines: Vec<Line<'_>> =
         problem.into_iter().map(|line| Line::styled(line, theme.severity_style(Severity::Bad).patch(BOLD))).collect();
-    frame.render_widget(Paragraph::new(lines), trouble_area);
+    frame.render_widget(Paragraph::new(lines), problem_area);
     frame.render_widget(header_line(model, now, theme), head);
     frame.render_widget(Line::styled(KEY_HINTS, DIM), foot);
     if let Some(snapshot) = &model.latest {
@@ -187,7 +187,7 @@ fn statistics_lines(snapshot: &Snapshot, width: usize) -> Vec<Line<'static>> {
     figures.chunks(2).map(|pair| pair.iter().enumerate().flat_map(figure).collect::<Vec<_>>().into()).collect()
 }
 
-/// The rows of the chart from top to bottom: upstream traffic first, then the sources that spare the uplink.
+/// The rows of the chart from top to bottom: upstream traffic first, then the sources that cause no internet traffic.
 const SOURCES: [(&str, Color); 4] =
     [("upstream", Color::Yellow), ("peers", Color::Cyan), ("disk", Color::Blue), ("memory", Color::Green)];
 
@@ -227,7 +227,7 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, wanted: Ti
         frame.render_widget(Line::raw(latest).right_aligned(), bottom(now));
         let peak_text = highest.map_or_else(|| "-".into(), rate);
         frame.render_widget(Line::raw(peak_text).right_aligned(), bottom(peak));
-        // Scale each source separately, because a slow uplink would be invisible next to the rate from memory.
+        // Scale each source separately, because a slow uplink would be invisible next to the rate of memory hits.
         let drawn = resampled(rates, usize::from(bars.width));
         let most = drawn.iter().flatten().max().copied().unwrap_or(0).max(1);
         let bars_of = Sparkline::default().data(&drawn).max(most).bar_set(theme.bars()).absent_value_symbol(" ");

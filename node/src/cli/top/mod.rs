@@ -79,8 +79,8 @@ async fn run_event_loop(socket: PathBuf, theme: Theme) -> anyhow::Result<ExitCod
     }
 }
 
-/// Holds the terminal in full-screen mode. The terminal is restored on drop, which covers signals and errors, and
-/// before the message of a panic is printed.
+/// Holds the terminal in full-screen mode. The terminal is restored when the guard is dropped, which covers signals and
+/// errors. A panic restores the terminal before its message is printed.
 struct FullScreenGuard(ratatui::DefaultTerminal);
 
 impl FullScreenGuard {

@@ -29,7 +29,7 @@ pub(super) enum Column {
 pub(super) struct Line {
     pub(super) cells: Vec<Cell>,
     pub(super) severity: Severity,
-    /// The full description of the row, which is displayed when it is selected because cells can be truncated.
+    /// The full description of the row. It is displayed while the row is selected, because cells can be truncated.
     pub(super) detail: String,
 }
 

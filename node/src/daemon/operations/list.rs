@@ -1,5 +1,6 @@
-//! Implements `imirror list` in two rounds. First, each node scans its index and reports its leading matches. Then all
-//! nodes look up the files that lead overall, so that the copies and hits of each listed file cover the whole site.
+//! Implements `imirror list` in two rounds. First, each node scans its cache index and reports the matching files that
+//! sort first. Then all nodes look up the files that sort first overall, so that the copies and hits of each listed
+//! file cover the whole site.
 
 mod selection;
 
@@ -16,19 +17,19 @@ use crate::family::NamePattern;
 use crate::fault::Fault;
 use crate::store::{EntrySummary, run_blocking};
 use crate::telemetry::status::{FileListing, ListOrder, ListQuery};
-use selection::{FileUse, NodeMatches, Selection, merge_matches, with_site_use};
+use selection::{FileUse, NodeMatches, Selection, merge_matches, with_site_wide_usage};
 
-/// The prefix of a query for a peer's leading matches. A [`ListQuery`] follows as JSON.
+/// The prefix of a query for a peer's first matching files in sort order. A [`ListQuery`] follows as JSON.
 const MATCHES_QUERY: &str = "list ";
 
-/// The prefix of a query for a peer's use of certain files. Their keys follow as JSON.
-const USE_QUERY: &str = "use ";
+/// The prefix of a query for a peer's hit count and last use of certain files. Their cache keys follow as JSON.
+const FILE_USAGE_QUERY: &str = "use ";
 
-/// How long a peer can take to scan its index, and to look up the listed files.
+/// How long a peer can take to scan its cache index, and to look up the listed files.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum length of a pattern, in bytes.
+/// The maximum length of a search pattern, in bytes.
 const PATTERN_LEN_MAX: usize = 1000;
 
 /// A cache with this many objects takes a noticeable time to scan, so the results of the last few scans are reused for
@@ -37,7 +38,8 @@ const LARGE_CACHE_OBJECTS: u64 = 100_000;
 const REUSED_SCANS_MAX: usize = 8;
 const SCAN_TTL: Duration = Duration::from_secs(60);
 
-/// The results of recent scans, newest first. The lock is held during a scan, so that only one runs at a time.
+/// The results of recent cache index scans, newest first. The lock is held during a scan, so that only one scan runs at
+/// a time.
 #[derive(Default)]
 pub(in crate::daemon) struct RecentScans(Arc<tokio::sync::Mutex<VecDeque<(ListQuery, Instant, NodeMatches)>>>);
 
@@ -60,22 +62,22 @@ impl Components {
         let (files, total, is_total_exact) = merge_matches(matches, &query);
 
         let keys: Vec<KeyHash> = files.iter().flat_map(|file| file.keys.iter().copied()).collect();
-        let text = format!("{USE_QUERY}{}", serde_json::to_string(&keys).unwrap_or_default());
+        let text = format!("{FILE_USAGE_QUERY}{}", serde_json::to_string(&keys).unwrap_or_default());
         let (own, others) = tokio::join!(
-            self.look_up_use(keys),
+            self.look_up_file_usage(keys),
             self.query_peers::<Vec<FileUse>>(answered.clone(), &text, LOOKUP_TIMEOUT)
         );
         let silent = answered.iter().filter(|member| others.iter().all(|(node, _)| *node != member.node));
         let unanswered: Vec<String> = unanswered.iter().chain(silent).map(peers::member_name).collect();
         let uses: Vec<Vec<FileUse>> = std::iter::once(own?).chain(others.into_iter().map(|(_, uses)| uses)).collect();
-        let files = with_site_use(files, &uses, unanswered.is_empty(), &query);
+        let files = with_site_wide_usage(files, &uses, unanswered.is_empty(), &query);
         Ok(FileListing { files, total, is_total_exact, unanswered })
     }
 
-    /// Responds to either query of a peer's `imirror list`. Returns `None` for other queries and on failure.
+    /// Responds to a peer's `MATCHES_QUERY` or `FILE_USAGE_QUERY`. Returns `None` for other queries and on failure.
     pub(in crate::daemon) async fn respond_to_list_query(&self, query: &str) -> Option<String> {
-        if let Some(json) = query.strip_prefix(USE_QUERY) {
-            return serde_json::to_string(&self.look_up_use(serde_json::from_str(json).ok()?).await.ok()?).ok();
+        if let Some(json) = query.strip_prefix(FILE_USAGE_QUERY) {
+            return serde_json::to_string(&self.look_up_file_usage(serde_json::from_str(json).ok()?).await.ok()?).ok();
         }
         let query = validate_query(serde_json::from_str(query.strip_prefix(MATCHES_QUERY)?).ok()?).ok()?;
         serde_json::to_string(&self.scan_index(query).await.ok()?).ok()
@@ -93,7 +95,7 @@ impl Components {
             let copies_of = |key: &KeyHash| 1 + site.copies_elsewhere(key) as u64;
             let (pattern, mut selection) = (NamePattern::new(&query.pattern), Selection::new(&query));
             let add_entry = |entry: EntrySummary<'_>| {
-                // Other content is left out, because it would reveal what people browse.
+                // List only repository content, because other cached content would reveal what people browse.
                 if entry.class.is_repository_content() {
                     selection.add(&entry, if query.order == ListOrder::Copies { copies_of(&entry.key) } else { 1 });
                 }
@@ -109,7 +111,7 @@ impl Components {
         .await
     }
 
-    async fn look_up_use(&self, keys: Vec<KeyHash>) -> Result<Vec<FileUse>, Fault> {
+    async fn look_up_file_usage(&self, keys: Vec<KeyHash>) -> Result<Vec<FileUse>, Fault> {
         let store = self.proxy.services().store.clone();
         run_blocking("look up the listed files", move || {
             let mut uses = Vec::new();

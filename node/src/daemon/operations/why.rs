@@ -52,7 +52,7 @@ impl Components {
         }
         let (here, elsewhere) = tokio::join!(self.file_histories(name), self.peer_file_histories(name));
         let mut files = merge_histories(here?, elsewhere);
-        // A node reports partial matches if it has no better ones, but another node may have some.
+        // A node without an exact match reports partial matches. Drop those if another node has an exact match.
         let pattern = NamePattern::new(name);
         let is_partial = !name.contains("://") && !files.iter().any(|file| pattern.is_name_of(&file.url));
         files.retain(|file| is_partial || name.contains("://") || pattern.is_name_of(&file.url));
@@ -104,8 +104,8 @@ impl Components {
         Ok(vec![(url, tasks::run_blocking("what became of a URL", search).await.map_err(task_fault)?)])
     }
 
-    /// Returns the files with the name `name`, each with its past requests. If there are none, returns the files that
-    /// have it as part of their name.
+    /// Returns the files named `name`, each with its past requests. If there are none, returns the files whose names
+    /// contain `name`.
     async fn files_named(&self, name: String) -> Result<Vec<(Url, Vec<Request>)>, Fault> {
         let (store, generations, telemetry) =
             (self.proxy.services().store.clone(), self.generations.clone(), self.telemetry.clone());

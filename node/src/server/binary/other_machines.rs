@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::{BinaryInfo, NAME_PREFIX, sha256_hex};
 
-/// Larger files are ignored. The setup script does not download more than this either.
+/// The maximum size of a binary. Larger files are ignored, and the setup script would not download them either.
 const MAX_BINARY_BYTES: u64 = 512 << 20;
 
 /// Returns the path of each file named `imirror-MACHINE` in `directory`, by architecture. A directory that is missing
@@ -79,7 +79,7 @@ impl BinaryDirectory {
         })
     }
 
-    /// Calls `use_file` with the record of a file, which is renewed first if the file has changed.
+    /// Calls `use_file` with the `KnownFile` for `path`. If the file has changed, its checksum is computed again first.
     fn with_file<T>(&self, path: &Path, use_file: impl FnOnce(&mut KnownFile) -> io::Result<T>) -> io::Result<T> {
         let metadata = fs::metadata(path)?;
         let version = (metadata.len(), metadata.modified()?);

@@ -14,8 +14,8 @@ use crate::config::{self, ClientAddress};
 use crate::fault::{Cause, Fault};
 use crate::upstream::Upstreams;
 
-/// Timeout for connecting, and for responses that need no upstream request. It is short so that a browser can show its
-/// error page or try another proxy.
+/// Timeout for connecting to the central proxy, and for its responses that need no upstream request. It is short so
+/// that a browser can show its error page or try another proxy.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// This header lists the client's address, followed by that of each proxy except the last.
@@ -83,19 +83,21 @@ impl CentralProxyClient {
         }
     }
 
-    /// Returns whether each request carries the client's address. The central proxy attributes a request without that
-    /// header to the node, so the node must never forward bytes that could contain a request it has not parsed.
-    pub(super) fn labels_requests(&self) -> bool {
+    /// Returns whether each request carries the client's address in `X-Forwarded-For`. The central proxy attributes a
+    /// request without that header to the node, so the node must never forward bytes that could contain a request it
+    /// has not parsed.
+    pub(super) fn uses_forwarded_for_header(&self) -> bool {
         self.client_address == ClientAddress::ForwardedFor
     }
 
     /// Adds the client's address to the headers of `request`, unless the PROXY protocol carries the address.
     pub(super) fn forwarded_head(&self, request: Bytes, client: IpAddr) -> Bytes {
-        if !self.labels_requests() {
+        if !self.uses_forwarded_for_header() {
             return request;
         }
-        // Squid reads the list backwards for as long as the addresses belong to nodes, so a user on a node's machine
-        // could claim any address. Squid stops at `unknown`. The earlier addresses stay in the list to detect loops.
+        // Squid reads `X-Forwarded-For` backwards for as long as the addresses belong to nodes, so a user on a node's
+        // machine could claim any address. Squid stops at `unknown`. The earlier addresses stay in the header to detect
+        // loops.
         let has_list =
             Head::parse(&request).is_some_and(|(head, _)| head.header_values(FORWARDED_FOR).next().is_some());
         let barrier = if has_list { "unknown, " } else { "" };

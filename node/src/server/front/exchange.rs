@@ -2,7 +2,7 @@
 //! connection can be routed separately.
 //!
 //! If the framing is ambiguous, the exchange becomes *open*: all further bytes are relayed for the central proxy to
-//! interpret. A strict exchange is the exception: it passes unparsed bytes from the client only into a tunnel.
+//! interpret. A *strict* exchange is the exception: it forwards unparsed bytes from the client only through a tunnel.
 
 use std::borrow::Cow;
 
@@ -15,9 +15,9 @@ pub(super) struct Exchange {
     is_head: bool,
     is_connect: bool,
     is_open: bool,
-    /// Unparsed bytes from the client must not reach the central proxy. A tunnel lifts this restriction.
+    /// Whether unparsed bytes from the client must be kept from the central proxy. A tunnel lifts this restriction.
     is_strict: bool,
-    /// The request or the response announces the end of the connection.
+    /// Whether the request or the response announces the end of the connection.
     is_last: bool,
 }
 
@@ -77,7 +77,7 @@ impl Exchange {
     }
 
     /// Returns whether the exchange is complete and the client may send another request on its connection.
-    pub(super) fn permits_next(&self) -> bool {
+    pub(super) fn permits_next_request(&self) -> bool {
         self.is_complete() && !self.is_last
     }
 
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn ambiguous_framing_opens_exchange() {
+    fn ambiguous_framing_makes_the_exchange_relay_bytes_unparsed() {
         assert!(exchange_for("POST http://a/ HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n").is_open());
         for body in ["x\r\n", "\r\n", "3\r\nabcd", "-1\r\n", "0\r\n\r\r\n", "fffffffffffffffff\r\n"] {
             assert_eq!(run_exchange(POST, body, "", 1), (body.len(), "open"), "{body:?}");

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn conflicting_framing_headers_are_unclear() {
+    fn conflicting_or_malformed_length_headers_make_the_framing_ambiguous() {
         use Framing::*;
         for (headers, framing) in [
             ("", Unspecified),

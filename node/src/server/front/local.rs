@@ -26,8 +26,8 @@ use crate::os::sendfile::SendfileStream;
 use crate::server::client::{Client, ClientService, HEAD_BYTES_MAX, NodeFailure};
 use crate::server::pipeline::Pipeline;
 
-/// The number of bytes of later requests that are read while a response is being sent.
-const NEXT_MAX: usize = 16 * 1024;
+/// The maximum number of bytes of pipelined requests that are read while a response is being sent.
+const PIPELINED_BYTES_MAX: usize = 16 * 1024;
 
 /// The number of bytes that are read in one call.
 const READ_MAX: usize = 4096;
@@ -37,7 +37,7 @@ pub(super) struct LocalClient {
     pipeline: Arc<Pipeline>,
 }
 
-/// The result of a request.
+/// The result of trying to serve a package request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ServeOutcome {
     /// The connection stays open for the next request.
@@ -64,7 +64,7 @@ impl LocalClient {
         if !self.client.permitted {
             return ServeOutcome::NotServed;
         }
-        self.pipeline.clear_unless_next(head);
+        self.pipeline.clear_queue_unless_next(head);
         let served = OnceLock::new();
         let one = SingleRequestStream {
             stream,
@@ -79,12 +79,12 @@ impl LocalClient {
             let served = &served;
             self.pipeline.handle(request).map(move |answered| {
                 let Ok(response) = answered;
-                let become_of_it = match response.extensions().get::<NodeFailure>() {
+                let serve_outcome = match response.extensions().get::<NodeFailure>() {
                     Some(NodeFailure) => ServeOutcome::NotServed,
                     None if may_stay && !is_last(response.headers()) => ServeOutcome::KeepAlive,
                     None => ServeOutcome::Close,
                 };
-                match served.get_or_init(|| become_of_it) {
+                match served.get_or_init(|| serve_outcome) {
                     ServeOutcome::NotServed => Err(io::Error::other("the node did not produce a response")),
                     _ => Ok(response),
                 }
@@ -136,8 +136,8 @@ struct SingleRequestStream<'a> {
 }
 
 impl SingleRequestStream<'_> {
-    /// Queues the package requests that have arrived. They must have the same server and login as the current request,
-    /// because the central proxy's permission covers nothing else.
+    /// Queues the pipelined package requests that have arrived. They must have the same upstream server and proxy login
+    /// as the current request, because the central proxy's permission covers nothing else.
     fn enqueue_new(&self) {
         let Some((current, _)) = Head::parse(self.head) else { return };
         let server = |head: &Head<'_>| AuthScope::from_request(head, self.address).server;
@@ -157,7 +157,7 @@ impl AsyncRead for SingleRequestStream<'_> {
             return Poll::Ready(Ok(()));
         }
         let before = self.next.len();
-        while self.next.len() < NEXT_MAX {
+        while self.next.len() < PIPELINED_BYTES_MAX {
             let mut space = [MaybeUninit::uninit(); READ_MAX];
             let mut next = ReadBuf::uninit(&mut space);
             if Pin::new(&mut *self.stream).poll_read(cx, &mut next)?.is_pending() {

@@ -1,5 +1,5 @@
 //! Restricts packages to clients that the central proxy accepts. The node queries whether the proxy would serve a
-//! request, and caches the verdict.
+//! request, and caches the result, which is called a *verdict*.
 
 use std::io;
 use std::net::IpAddr;
@@ -16,11 +16,12 @@ use super::head::Head;
 use crate::content::KeyHash;
 use crate::os::clock::{Clock, Timestamp};
 
-/// How long a permission is cached. An upgrade requests hundreds of files in that time, and Squid itself caches a
-/// password for two hours.
+/// How long the central proxy's permission is cached. An upgrade requests hundreds of files in that time, and Squid
+/// itself caches a password for two hours.
 const PERMITTED_TTL: Duration = Duration::from_secs(300);
 
-/// How long a refusal is cached. It is short, so that a corrected rule takes effect soon.
+/// How long the central proxy's refusal is cached. The time is short, so that a corrected access rule takes effect
+/// soon.
 const REFUSED_TTL: Duration = Duration::from_secs(60);
 const VERDICTS_MAX: usize = 16 * 1024;
 
@@ -58,16 +59,17 @@ pub(super) fn refusal_for<'a>(request: &Head<'_>, refusal: &'a [u8]) -> (&'a [u8
     };
     let mut exchange = Exchange::for_request(request);
     exchange.on_response_bytes(response);
-    (response, exchange.permits_next())
+    (response, exchange.permits_next_request())
 }
 
 /// Builds a request that tests the central proxy's rules without making it fetch anything. The method is always GET,
 /// so that a remembered refusal has a body for later GET requests.
 pub(super) fn probe_request(request: &Head<'_>) -> Bytes {
     let (_, target, version) = request.request_line();
-    let is_telling = |name: &[u8]| RELEVANT_HEADERS.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()));
+    let is_relevant_header =
+        |name: &[u8]| RELEVANT_HEADERS.iter().any(|telling| name.eq_ignore_ascii_case(telling.as_bytes()));
     let mut text = [b"GET ", target, b" ", version, b"\r\n"].concat();
-    for (name, value) in request.headers().filter(|(name, _)| is_telling(name)) {
+    for (name, value) in request.headers().filter(|(name, _)| is_relevant_header(name)) {
         text.extend([name, b": ", value, b"\r\n"].concat());
     }
     text.extend(b"Cache-Control: only-if-cached\r\nRange: bytes=0-0\r\n\r\n");
@@ -75,13 +77,13 @@ pub(super) fn probe_request(request: &Head<'_>) -> Bytes {
 }
 
 /// Returns whether `request` starts a login that is valid only for its connection, such as Negotiate or NTLM.
-pub(super) fn is_for_connection(request: &Head<'_>) -> bool {
+pub(super) fn has_connection_bound_login(request: &Head<'_>) -> bool {
     let is_basic = |login: &[u8]| login.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
     !request.header_values("proxy-authorization").all(is_basic)
 }
 
-/// The keys under which a verdict is remembered. Both cover the client's address and its Basic credentials, because
-/// the central proxy's rules can depend on either.
+/// The keys under which the central proxy's verdict is cached. Both keys cover the client's address and its Basic
+/// credentials, because the proxy's rules can depend on either.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AuthScope {
     /// Covers all requests to the same scheme, host and port. It is used for permissions and login challenges.
@@ -94,7 +96,8 @@ impl AuthScope {
     pub(super) fn from_request(request: &Head<'_>, client: IpAddr) -> Self {
         let (_, url, _) = request.request_line();
         let server: Vec<_> = url.split(|byte| *byte == b'/').take(3).collect();
-        let login = request.header_values("proxy-authorization").next().filter(|_| !is_for_connection(request));
+        let login =
+            request.header_values("proxy-authorization").next().filter(|_| !has_connection_bound_login(request));
         let client = client.to_string();
         let key = |target: &[u8]| KeyHash::of(&[client.as_bytes(), login.unwrap_or_default(), target].join(&b'\n'));
         Self { server: key(&server.join(&b'/')), url: key(url) }
@@ -199,11 +202,13 @@ mod tests {
         ] {
             assert_eq!(verdicts.get(&other), None);
         }
-        assert!(is_for_connection(&head("GET http://a/ HTTP/1.1\r\nProxy-Authorization: Negotiate YII=\r\n\r\n")));
+        assert!(has_connection_bound_login(&head(
+            "GET http://a/ HTTP/1.1\r\nProxy-Authorization: Negotiate YII=\r\n\r\n"
+        )));
     }
 
     #[test]
-    fn response_decides_what_a_verdict_covers_until_it_expires() {
+    fn central_proxy_response_is_cached_per_server_or_per_url_until_it_expires() {
         let clock = Clock::manual(Timestamp(0));
         let verdicts = VerdictCache::new(clock.clone());
         let (url, neighbour) = (scope("http://a/x.deb", "", 1), scope("http://a/y.deb", "", 1));

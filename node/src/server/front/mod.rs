@@ -61,7 +61,7 @@ pub struct ProxyFrontEnd {
     /// Cached verdicts of the central proxy, present only if packages require a login.
     verdicts: Option<VerdictCache>,
     slots: Arc<Semaphore>,
-    /// Each connection that shutdown waits for holds a permit. Tunnels do not.
+    /// Each connection that must finish before the node stops holds a permit. Tunnels hold none.
     unfinished: Arc<Semaphore>,
 }
 
@@ -117,8 +117,8 @@ struct FrontConnection<'a> {
     central: Option<TcpStream>,
     guest: Option<LocalClient>,
     /// Whether the client has used a login that is bound to this connection, such as NTLM.
-    has_own_login: bool,
-    /// The scope (`AuthScope::server`) for which the central proxy last permitted this connection's own login.
+    has_connection_login: bool,
+    /// The `AuthScope::server` key of the last request that the central proxy permitted under this connection's login.
     permitted: Option<KeyHash>,
     unfinished: Option<OwnedSemaphorePermit>,
 }
@@ -144,7 +144,7 @@ impl<'a> FrontConnection<'a> {
             here,
             central: None,
             guest: None,
-            has_own_login: false,
+            has_connection_login: false,
             permitted: None,
             unfinished,
         })
@@ -158,7 +158,7 @@ impl<'a> FrontConnection<'a> {
             };
             let goes_on = match wanted {
                 Ok(Some(NextInput::Request(request))) => self.handle(request).await,
-                Ok(Some(NextInput::Unclear(_))) if self.front.central.labels_requests() => {
+                Ok(Some(NextInput::Unclear(_))) if self.front.central.uses_forwarded_for_header() => {
                     self.refuse(&ambiguous_request()).await
                 }
                 Ok(Some(NextInput::Unclear(bytes))) => self.forward(bytes, Exchange::opaque()).await,
@@ -198,7 +198,7 @@ impl<'a> FrontConnection<'a> {
                 read = self.client.read_buf(&mut begun) => Some(read),
             };
             match read {
-                None if !self.has_own_login => {
+                None if !self.has_connection_login => {
                     self.central = None;
                     continue;
                 }
@@ -224,7 +224,7 @@ impl<'a> FrontConnection<'a> {
         if self.front.central.is_forwarding_loop(&head, self.here.ip()) {
             return self.refuse(&CentralProxyClient::loop_fault(self.peer.ip())).await;
         }
-        self.has_own_login |= login::is_for_connection(&head);
+        self.has_connection_login |= login::has_connection_bound_login(&head);
         if is_package(&head) {
             // Box these large futures, so that connections that only tunnel do not pay for them.
             if self.front.verdicts.is_some()
@@ -239,7 +239,7 @@ impl<'a> FrontConnection<'a> {
                 ServeOutcome::NotServed => {}
             }
         }
-        let exchange = if self.front.central.labels_requests() {
+        let exchange = if self.front.central.uses_forwarded_for_header() {
             Exchange::strict(&head)
         } else {
             Some(Exchange::for_request(&head))
@@ -260,7 +260,7 @@ impl<'a> FrontConnection<'a> {
     async fn authorise(&mut self, request: &Head<'_>) -> AuthVerdict {
         let Some(verdicts) = &self.front.verdicts else { return AuthVerdict::Permitted };
         let scope = AuthScope::from_request(request, self.peer.ip());
-        let remembered = match self.has_own_login {
+        let remembered = match self.has_connection_login {
             true => (self.permitted == Some(scope.server)).then_some(AuthVerdict::Permitted),
             false => verdicts.get(&scope),
         };
@@ -274,7 +274,7 @@ impl<'a> FrontConnection<'a> {
             Ok(verdict) => verdict,
             Err(fault) => return AuthVerdict::Refused(self.error_page(&fault).into()),
         };
-        match self.has_own_login {
+        match self.has_connection_login {
             true => self.permitted = (verdict == AuthVerdict::Permitted).then_some(scope.server),
             false => verdicts.insert(&scope, verdict.clone()),
         }
@@ -291,7 +291,7 @@ impl<'a> FrontConnection<'a> {
         let mut relay = Relay::new(&mut response, central, first);
         let result = timeout(central::CONNECT_TIMEOUT, relay.relay_exchange(&mut exchange)).await;
         // The connection to the central proxy is worth keeping only if it carries a login.
-        if !self.has_own_login || !matches!(result, Ok(ExchangeEnd::Next(_))) {
+        if !self.has_connection_login || !matches!(result, Ok(ExchangeEnd::Next(_))) {
             self.central = None;
         }
         result.map(|_| response.0.into()).map_err(|_| self.front.central.timeout_fault())

@@ -7,8 +7,9 @@ use crate::content::Url;
 use crate::family::classify;
 use crate::rules::carries_credentials;
 
-/// Returns whether the site should serve this request. Requests from nodes always go to the central proxy, because a
-/// node has already checked its peers and may use this address as its parent proxy.
+/// Returns whether this is a request for a public package or metadata, which the node serves itself. Requests from
+/// other nodes always go to the central proxy, because such a node has already checked its peers and may use this
+/// address as its parent proxy.
 pub(super) fn is_package(request: &Head<'_>) -> bool {
     let (method, target, _) = request.request_line();
     let has_body = !matches!(request.framing(), Framing::Unspecified | Framing::Length(0));

@@ -25,18 +25,18 @@ pub(super) struct Relay<'a, C, P> {
     is_sending: bool,
     /// Whether the client has disconnected or no longer accepts data.
     pub(super) has_left: bool,
-    /// The central proxy has sent something.
+    /// Whether the central proxy has sent anything.
     pub(super) has_responded: bool,
 }
 
-/// How an exchange ends.
+/// How the relaying of one request and its response ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ExchangeEnd {
     /// The connection is ready for the next request, which starts with these bytes.
     Next(Bytes),
     /// All further bytes must be relayed without parsing.
     Open,
-    /// A strict exchange has lost track of where its messages end.
+    /// The end of the message cannot be determined, and the exchange is strict, so unparsed bytes must not be relayed.
     Ambiguous,
     /// One side has closed its connection, or has announced that it will.
     Closed,
@@ -59,7 +59,7 @@ where
     C: AsyncRead + AsyncWrite + Unpin,
     P: AsyncRead + AsyncWrite + Unpin,
 {
-    /// `first` is sent to the central proxy before anything else.
+    /// Creates a relay that sends `first` to the central proxy before anything else.
     pub(super) fn new(client: &'a mut C, central: &'a mut P, first: Bytes) -> Self {
         Self {
             client,
@@ -79,7 +79,7 @@ where
         poll_fn(|cx| {
             if self.poll_to_client(cx, |bytes| exchange.on_response_bytes(bytes)).is_ready() {
                 // The central proxy's idle timeout can expire while a slow client is still reading the response.
-                let goes_on = exchange.permits_next() && self.is_sending && !self.has_left;
+                let goes_on = exchange.permits_next_request() && self.is_sending && !self.has_left;
                 return Poll::Ready(if goes_on {
                     ExchangeEnd::Next(std::mem::take(&mut next))
                 } else {
@@ -101,7 +101,7 @@ where
             }
             let is_sent = self.to_central.is_empty() || poll_send(cx, &mut self.to_central, self.central).is_ready();
             match exchange.is_complete() && is_sent && self.to_client.is_empty() {
-                true if self.is_sending && exchange.permits_next() => {
+                true if self.is_sending && exchange.permits_next_request() => {
                     Poll::Ready(ExchangeEnd::Next(std::mem::take(&mut next)))
                 }
                 true => Poll::Ready(ExchangeEnd::Closed),
@@ -164,8 +164,8 @@ where
     }
 }
 
-/// Copies bytes until it would block. `count` returns how many of them to forward, and `held` buffers those not yet
-/// written.
+/// Copies bytes from `from` to `to` until either would block. `count` returns how many bytes of each read to forward,
+/// and `held` buffers the bytes that are not written yet.
 fn poll_copy(
     cx: &mut Context<'_>,
     held: &mut Bytes,

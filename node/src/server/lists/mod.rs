@@ -1,6 +1,6 @@
 //! Serves lists of the nodes that are up, so that clients can fail over: `/-/mirrorlist/PATH`, `/-/metalink/PATH`,
 //! `/-/mirrors/PATH.txt` and `/-/proxy.pac`. PATH is the repository's path on a node: `NAME`, `HOST/PATH` or
-//! `HTTPS///HOST/PATH`. Clients that follow the site request `/-/nodes`, which is signed.
+//! `HTTPS///HOST/PATH`. Clients that discover the site's nodes automatically request the signed list at `/-/nodes`.
 
 mod render;
 mod signed;
@@ -25,10 +25,11 @@ use crate::telemetry::ClientSetup;
 
 pub use signed::{SiteNode, SiteNodes};
 
-/// The maximum length of a client version that is recorded.
+/// The maximum length of the version string that is recorded for a client.
 const MAX_VERSION_BYTES: usize = 32;
 
-/// The requested list type and its PATH, without leading or trailing slashes.
+/// The kind of node list that was requested, with the repository path if it has one. The path has no leading or
+/// trailing slashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeListKind<'a> {
     Mirrorlist(&'a str),
@@ -36,7 +37,7 @@ pub(super) enum NodeListKind<'a> {
     AptMirrors(&'a str),
     /// The optional URL is a destination that the node must be able to reach.
     ProxyPac(Option<&'a str>),
-    /// The signed list, with the query string of the request.
+    /// The signed node list, with the query string of the request.
     Signed(&'a str),
 }
 
@@ -50,7 +51,8 @@ pub(super) struct Requester<'a> {
 }
 
 impl<'a> NodeListKind<'a> {
-    /// Parses the path of a list. The query of a mirror list is ignored; dnf adds one to count its users.
+    /// Parses the request path of a node list. The query string of a mirror list is ignored, because dnf adds one to
+    /// count its users.
     pub(super) fn from_path(path: &'a str) -> Option<Self> {
         let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
         if path == node_list::PATH {
@@ -75,8 +77,8 @@ impl<'a> NodeListKind<'a> {
         NodeId::parse(&ListRequest::parse(query)?.last_node?)
     }
 
-    /// Returns what a request for this list reveals about the client's setup. A client with a fixed list probes its
-    /// nodes by requesting `proxy.pac`.
+    /// Returns what a request for this node list reveals about the client's setup. A client that is configured with
+    /// fixed node addresses probes them by requesting `proxy.pac`.
     pub(super) fn client_setup(self, headers: &HeaderMap) -> Option<ClientSetup> {
         let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
         let version = agent.and_then(|agent| agent.strip_prefix(node_list::USER_AGENT_PREFIX)).filter(|version| {
@@ -92,7 +94,7 @@ impl<'a> NodeListKind<'a> {
     }
 }
 
-/// Builds the requested list for this client.
+/// Builds the response with the requested node list for this client.
 pub(super) async fn respond(
     list: NodeListKind<'_>,
     method: &Method,
@@ -126,7 +128,7 @@ pub(super) async fn respond(
             ("text/plain; charset=utf-8", render::apt_mirrors(&nodes(), path, &place.upstreams))
         }
         NodeListKind::Metalink(path) => {
-            let path = validate_file_path(path, repos)?;
+            let path = metalink_file_path(path, repos)?;
             let place = MirroredPath::parse(&path, repos)?;
             let repo = repos.for_repomd_url(&place.key);
             if let Some(repo) = &repo {
@@ -190,7 +192,7 @@ impl Requester<'_> {
     }
 }
 
-/// The cache key and upstream URLs that a PATH refers to.
+/// The cache key and upstream URLs of the repository path in a node list's URL.
 #[derive(Debug)]
 struct MirroredPath {
     /// The upstream URLs, in order of preference.
@@ -199,7 +201,8 @@ struct MirroredPath {
 }
 
 impl MirroredPath {
-    /// Resolves a PATH. Rejects any path that does not name a repository, so that it never appears in a list.
+    /// Resolves a repository path. Rejects any path that does not name a repository, so that no such path appears in a
+    /// node list.
     fn parse(path: &str, repos: &KnownRepositories) -> Result<Self, Fault> {
         let uri: Uri = format!("/{path}").parse().map_err(|_| Fault::bad_request("the path is malformed"))?;
         match parse_target(&Method::GET, &uri, &HeaderMap::new(), |name| repos.is_repo(name), |_| false, None)? {
@@ -224,8 +227,9 @@ impl MirroredPath {
     }
 }
 
-/// Returns the file that a metalink describes. For a repository path, this is its top-level metadata.
-fn validate_file_path(path: &str, repos: &KnownRepositories) -> Result<String, Fault> {
+/// Returns the path of the file that a metalink describes: `path` itself if it names a package or metadata, and
+/// otherwise the `repomd.xml` under `path`.
+fn metalink_file_path(path: &str, repos: &KnownRepositories) -> Result<String, Fault> {
     let is_file = classify(&MirroredPath::parse(path, repos)?.key).class.is_repository_content();
     Ok(if is_file { path.to_owned() } else { format!("{path}{REPOMD_PATH}") })
 }

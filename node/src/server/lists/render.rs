@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::content::Url;
 use crate::repository::metalink::{RepomdVersion, RepomdVersions};
 
-/// Maximum number of nodes in a list. A client gains nothing from more.
+/// Maximum number of nodes in a mirror list or PAC file. A client gains nothing from more.
 const NODES_MAX: usize = 32;
 
 /// Returns the nodes that this client can reach, in order. `None` stands for this node, which is listed as `own`. An
@@ -24,8 +24,8 @@ pub(super) fn reachable_nodes(nodes: &[Option<SocketAddr>], own: &str, client: I
     ranked.into_iter().map(|(_, node)| node).take(NODES_MAX).collect()
 }
 
-/// Returns whether another node is listed last, and its list entry. Returns `None` if the client cannot reach the
-/// address.
+/// Returns whether the peer at `address` belongs at the end of the node list, and its `HOST:PORT`. Returns `None` if
+/// the client cannot reach the address.
 fn peer_entry(address: SocketAddr, client: IpAddr) -> Option<(bool, String)> {
     let address = reachable_address(address, client)?;
     Some((client.is_ipv6() && address.is_ipv4(), address.to_string()))
@@ -75,7 +75,7 @@ pub(super) fn metalink(nodes: &[String], path: &str, upstreams: &[Url], repomd: 
     text.push_str("   <resources maxconnections=\"1\">\n");
     let nodes = nodes.iter().map(|node| ("http", format!("http://{node}/{path}")));
     let all = nodes.chain(upstreams.iter().map(|url| (url.scheme(), url.to_string())));
-    // Preferences count down from 100, and any further URLs all get 1.
+    // The `preference` attribute counts down from 100, and any further URLs all get 1.
     for (preference, (scheme, url)) in (1..=100).rev().chain(std::iter::repeat(1)).zip(all) {
         let url = XmlEscaped(&url);
         let _ =

@@ -1,4 +1,5 @@
-//! Builds the signed node list, with which clients follow the site. `imirror_common::node_list` defines the format.
+//! Builds the signed node list, from which clients learn the site's current nodes. `imirror_common::node_list` defines
+//! the format.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -32,7 +33,7 @@ pub struct SiteNode {
     pub signs: bool,
 }
 
-/// Returns the body of the response to a request with this query string.
+/// Returns the signed node list for a request with this query string.
 pub(super) fn render(query: &str, requester: &Requester<'_>, operations: &dyn Operations) -> Result<String, Fault> {
     let request = ListRequest::parse(query).ok_or_else(|| Fault::bad_request("the nonce or the key is malformed"))?;
     let (site, keys) = (operations.site_nodes(), operations.site_keys());
@@ -42,8 +43,8 @@ pub(super) fn render(query: &str, requester: &Requester<'_>, operations: &dyn Op
     Ok(list.sign(&keys.current, request.key.and_then(|key| keys.former(key))))
 }
 
-/// Returns the entries for a client that has connected to `local`. This node is listed at that address and not at the
-/// one in the `Host` header, which a stranger who relays the request could choose.
+/// Returns the node list entries for a client that has connected to the address `local`. This node is listed at `local`
+/// rather than at the address in the `Host` header, which an attacker who relays the request could choose.
 fn listed_nodes(site: SiteNodes, local: Option<SocketAddr>, client: IpAddr) -> Vec<ListedNode> {
     let own_address = local.map(|local| SocketAddr::new(local.ip().to_canonical(), local.port()));
     let listed = |SiteNode { id, name, addresses, zone, weight, signs }| {
@@ -60,8 +61,9 @@ fn best_address(addresses: &[SocketAddr], client: IpAddr) -> Option<SocketAddr> 
     reachable.min_by_key(|address| (!subnet.contains(&address.ip()), address.is_ipv4() != client.is_ipv4()))
 }
 
-/// Shortens the list of a very large site. A client chooses from the list of a node in its own zone, so it needs this
-/// node's zone in full, but only a few nodes of every other zone to measure its distance.
+/// Shortens the node list of a very large site to `MAX_NODES` entries. A client chooses from the list of a node in its
+/// own zone, so it needs this node's zone in full. From every other zone, it needs only a few nodes to measure the
+/// distance.
 fn limit(nodes: Vec<ListedNode>, own_id: &str) -> Vec<ListedNode> {
     if nodes.len() <= MAX_NODES {
         return nodes;

@@ -58,7 +58,7 @@ fn metalink_for_a_directory_describes_its_repomd() {
         ("lab/repodata/repomd.xml", "lab/repodata/repomd.xml"),
         ("lab/Packages/a-1-1.x86_64.rpm", "lab/Packages/a-1-1.x86_64.rpm"),
     ] {
-        assert_eq!(validate_file_path(path, &repos()).unwrap(), expected);
+        assert_eq!(metalink_file_path(path, &repos()).unwrap(), expected);
     }
 }
 

@@ -69,7 +69,8 @@ pub(super) fn all_clients(view: &View<'_>) -> Markup {
     out
 }
 
-/// Omits the seconds, which would tie a client to a line in the list of recent requests.
+/// Renders when a client was last seen, in whole minutes. Seconds would tie the client to a line in the list of recent
+/// requests.
 fn last_seen_cell(view: &View<'_>, at: Timestamp) -> Cell {
     match view.now.since(at).as_secs() / 60 {
         0 => Cell::text("just now").with_value(0),

@@ -15,7 +15,7 @@ use crate::telemetry::text::format_rough_duration;
 
 const FILES_PATH: &str = "/-/files";
 
-/// The order and the heading of each column in the list.
+/// The sort order and the heading of each column in the file list.
 const LIST_COLUMNS: [(ListOrder, &str); 5] = [
     (ListOrder::Name, "File"),
     (ListOrder::Size, "Size"),
@@ -24,7 +24,7 @@ const LIST_COLUMNS: [(ListOrder, &str); 5] = [
     (ListOrder::LastUsed, "Last used"),
 ];
 
-/// Renders `/-/files`. The node sorts the list, because the page shows only its beginning.
+/// Renders `/-/files`. The node sorts the files instead of the browser, because the page shows only the first ones.
 pub(in crate::server) fn files_page(
     status: &Status,
     query: &ListQuery,
@@ -82,7 +82,8 @@ fn listing_summary(query: &ListQuery, listing: &FileListing) -> Markup {
     note(&sentences.join(" "))
 }
 
-/// The query string is percent-encoded, so `&` is the only character in it that needs escaping.
+/// Renders a link to the file list for `query`. The query string is percent-encoded, so `&` is the only character in it
+/// that needs escaping.
 fn list_link(query: &ListQuery, text: &str) -> Markup {
     format!("<a href=\"{FILES_PATH}?{}\">{text}</a>", list_query_string(query).replace('&', "&amp;"))
 }

@@ -38,7 +38,7 @@ pub struct View<'a> {
     pub now: Timestamp,
 }
 
-/// A page that consists of sections, which update themselves.
+/// A page of the web UI whose sections are updated live.
 pub(super) struct LivePage {
     path: &'static str,
     title: &'static str,

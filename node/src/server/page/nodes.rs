@@ -10,18 +10,18 @@ use crate::telemetry::history::TrafficTotals;
 use crate::telemetry::status::{Cache, DownNode, DownState, Download, Member, MemberDetails};
 use crate::telemetry::text::format_link_speed;
 
-/// Maximum number of nodes in the drawing on the overview, and on the page of the nodes.
+/// Maximum number of nodes in the drawing of the site, on the Overview page and on the Nodes page.
 const PREVIEW_NODES_MAX: usize = 6;
 const DRAWN_NODES_MAX: usize = 100;
 
-/// A running or down node, with what the reporting node knows about it.
+/// A node that is up or down, with the data that the web UI shows about it.
 struct ShownNode<'a> {
     name: &'a str,
     address: &'a str,
     /// The CSS class of the state, and its description.
     state: (&'a str, String),
     details: &'a MemberDetails,
-    /// It is `None` if the node is down.
+    /// The node's current status, or `None` if the node is down.
     member: Option<&'a Member>,
     cache: Option<&'a Cache>,
     today: TrafficTotals,
@@ -58,7 +58,7 @@ impl<'a> ShownNode<'a> {
         all
     }
 
-    /// Renders the name, with a link to the web UI of a running peer.
+    /// Renders the node's name. The name of a running peer links to its web UI.
     fn linked_name(&self, view: &View<'_>) -> Markup {
         match self.member.is_some_and(|member| member.id != view.status.node.id) && !self.address.is_empty() {
             true => format!("<a href=\"http://{}/-/\">{}</a>", HtmlEscaped(self.address), HtmlEscaped(self.name)),

@@ -16,7 +16,7 @@ const CHECK_ICON: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true><circle cx
 const WARNING_ICON: &str = "<svg viewBox=\"0 0 24 24\" aria-hidden=true>\
     <path d=\"M12 3L2 21h20zM12 10v4M12 17.5v.1\"></path></svg>";
 
-/// Renders one verdict for the whole site, with the problems that cause it.
+/// Renders "Healthy" or "Needs attention" for the whole site, followed by any problems.
 pub(super) fn state(view: &View<'_>) -> Markup {
     let site = &view.status.site;
     let summary = match (site.running_nodes(), site.nodes.len() + site.down.len()) {
@@ -83,7 +83,7 @@ fn notices(view: &View<'_>) -> Vec<Markup> {
     if !view.status.site_refused().is_empty() {
         notices.push("<a href=/-/machines>Some clients were refused</a>, because their network is not allowed.".into());
     }
-    // Sites can share a network, so mention other sites only to a lone node.
+    // Separate sites can share a network, so mention them only if this node has no peers.
     if !view.status.has_peers() {
         notices.extend(view.status.site.other_sites().iter().map(|site| sentence(site)));
     }

@@ -1,5 +1,5 @@
 //! The site's savings: the headline figure, the chart of the last 30 days, and the tables that break the totals down.
-//! Every table ends with the total that the overview shows. Traffic that belongs to none of its rows gets a row too.
+//! Every table ends with the total that the overview shows. An extra row holds the traffic that fits no other row.
 
 use std::time::Duration;
 
@@ -48,7 +48,8 @@ impl Amounts {
     }
 }
 
-/// Adds the footer that makes the `rows` of `table` add up to `total`. `remainder` names what the rows leave out.
+/// Adds footer rows to `table`: one labelled `remainder` for the part of `total` that `rows` do not cover, if any, and
+/// one for `total`.
 pub(super) fn with_total<'a>(
     mut table: Table<'a>,
     rows: impl Iterator<Item = Amounts>,
@@ -134,7 +135,7 @@ pub(super) fn headline_and_chart(view: &View<'_>) -> Markup {
 /// Draws one bar per day, with the bytes from upstream below the bytes saved. `days` starts with today.
 fn daily_chart(days: &[(Timestamp, TrafficTotals)]) -> Markup {
     let highest = days.iter().map(|(_, day)| day.bytes_saved.saturating_add(day.bytes_from_upstream)).max();
-    // Powers of two give round labels in binary units. The lowest scale is one of 4 MiB.
+    // Powers of two give round labels in binary units. The vertical axis covers at least 4 MiB.
     let highest = highest.unwrap_or(0).clamp(4 << 20, 1 << 60);
     let step = highest.div_ceil(4).next_power_of_two();
     let steps = highest.div_ceil(step);

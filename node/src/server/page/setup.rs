@@ -17,7 +17,7 @@ pub(in crate::server) fn setup_page(
     checked_command: impl Fn(&str) -> String,
     now: Timestamp,
 ) -> Markup {
-    // A loopback address would lead every other machine to itself.
+    // Avoid showing a loopback address, because any other machine would connect to itself.
     let is_useless = is_loopback(requested_address) && !is_loopback(&status.node.address);
     let address = if is_useless { &status.node.address } else { requested_address };
     let section = |id: &str, title: &str, body: &str| {

@@ -16,7 +16,7 @@ pub(super) enum Column<'a> {
     /// Text that can wrap over several lines.
     Prose(&'a str),
     Number(&'a str),
-    /// A number that the overview omits on narrow screens.
+    /// A numeric column that the overview omits on narrow screens.
     Minor(&'a str),
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Table<'a> {
     body: Markup,
     footer: Markup,
     omitted_rows: usize,
-    /// The column by which the node has sorted the rows, and the direction. The script does not sort such a table.
+    /// The column by which the node has sorted the rows, and the direction. `page.js` does not sort such a table.
     sorted_by: Option<(usize, &'static str)>,
 }
 
@@ -106,7 +106,7 @@ impl<'a> Table<'a> {
         Self { caption, columns: columns.into(), body, footer, omitted_rows: 0, sorted_by: None }
     }
 
-    /// Adds a last column if `is_shown`. Otherwise, the cells that rows have for it are ignored.
+    /// Appends `column` if `is_shown`. Otherwise, each row's cell for that column is ignored.
     pub(super) fn with_column_if(mut self, is_shown: bool, column: Column<'a>) -> Self {
         self.columns.extend(is_shown.then_some(column));
         self

@@ -28,7 +28,7 @@ fn stopped_node(name: &str) -> DownNode {
 }
 
 #[test]
-fn overview_has_one_verdict_that_covers_every_node() {
+fn overview_needs_attention_if_any_node_has_a_problem() {
     let mut status = Status::example();
     let mismatch = Health { checksum_mismatches: vec!["example.org:80: wrong".into()], ..Health::default() };
     let page = render_live_page("/-/", &status, &mismatch);
@@ -45,7 +45,7 @@ fn overview_has_one_verdict_that_covers_every_node() {
 }
 
 #[test]
-fn unused_site_shows_the_setup_command_and_only_it_is_advised_to_join_another() {
+fn setup_command_and_advice_to_join_another_site_disappear_after_the_first_request() {
     let mut status = Status::example();
     status.site.neighbours.push(Neighbour { site: "other".into(), name: "srv9".into() });
     let page = render_live_page("/-/", &status, &Health::default());
@@ -56,7 +56,7 @@ fn unused_site_shows_the_setup_command_and_only_it_is_advised_to_join_another() 
 }
 
 #[test]
-fn traffic_that_belongs_to_no_row_gets_its_own_row() {
+fn savings_table_has_an_extra_row_for_traffic_without_a_known_server() {
     let mut status = Status::example();
     status.site.servers =
         vec![ServerSavings { name: "example.org".into(), requests: 0, bytes: 1 << 30, bytes_saved: 1 << 30 }];

@@ -1,5 +1,5 @@
-//! Picks the leading files of a list from a stream of index entries, and merges the results of several nodes. An object
-//! that is cached under several keys, or on several nodes, is one file. This module does no I/O.
+//! Selects the files that `imirror list` shows from a stream of cache index entries, and merges the results of several
+//! nodes. An object that is cached under several keys, or on several nodes, is one file. This module does no I/O.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{HashMap, HashSet};
@@ -13,13 +13,14 @@ use crate::store::EntrySummary;
 use crate::telemetry::redaction::redact;
 use crate::telemetry::status::{CachedFile, ListOrder, ListQuery};
 
-/// The maximum number of keys whose hits count towards a file: its digest, and its URLs on several mirrors.
+/// The maximum number of cache keys whose hits count towards a file. A file has one key for its digest and one for its
+/// URL on each mirror.
 const KEYS_MAX: usize = 8;
 
 /// The first 64 bits of an object's hash, which is enough to tell the files of a list apart.
 type ShortObjectId = u64;
 
-/// A matching file, as far as one or more nodes know it.
+/// A file that matches the search pattern, with the combined data of the nodes that have reported it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct MatchedFile {
     object: ShortObjectId,
@@ -31,14 +32,14 @@ pub(super) struct MatchedFile {
     used_at: Timestamp,
 }
 
-/// One node's leading matches, and the number of all its matches.
+/// One node's first matching files in sort order, and the number of all its matching files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct NodeMatches {
     files: Vec<MatchedFile>,
     total: u64,
 }
 
-/// One node's use of one key.
+/// The hit count and last use of one cache key on one node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct FileUse {
     object: ShortObjectId,
@@ -53,11 +54,12 @@ enum SortValue {
     Number(Reverse<u64>),
 }
 
-/// The state of one scan. It holds at most twice the limit in files, and eight bytes for every other match.
+/// The state of one scan of the cache index. It holds at most twice `query.limit` files, and eight bytes for every
+/// other match.
 pub(super) struct Selection {
     query: ListQuery,
     files: HashMap<ShortObjectId, MatchedFile>,
-    /// The value of the last file within the limit, once there are more files than that.
+    /// The sort value of the last file within `query.limit`. It is set once more files than that have matched.
     cutoff: Option<SortValue>,
     matched_objects: HashSet<ShortObjectId>,
 }
@@ -87,7 +89,7 @@ impl MatchedFile {
         SortValue::new(order, &self.url, self.bytes, self.copies, usage)
     }
 
-    /// Merges another key of the same object, or the same object on another node.
+    /// Merges `other`, which is the same object under another cache key or on another node, into this file.
     fn merge(&mut self, other: Self) {
         // The shortest URL is the most readable, such as the tag of an image instead of its digest.
         if (other.url.len(), &other.url) < (self.url.len(), &self.url) {
@@ -109,7 +111,7 @@ impl Selection {
         Self { query: query.clone(), files: HashMap::new(), cutoff: None, matched_objects: HashSet::new() }
     }
 
-    /// Adds a matching entry. `copies` matters only if the list is sorted by it.
+    /// Adds a cache index entry that matches the pattern. `copies` matters only if the list is sorted by copies.
     pub(super) fn add(&mut self, entry: &EntrySummary<'_>, copies: u64) {
         let usage @ FileUse { object, hits, used_at } = FileUse::from_entry(entry);
         self.matched_objects.insert(object);
@@ -122,21 +124,23 @@ impl Selection {
         let (url, bytes, keys) = (redact(entry.url).into_owned(), entry.size, vec![entry.key]);
         insert_file(&mut self.files, MatchedFile { object, url, bytes, keys, copies, hits, used_at });
         if self.files.len() > 2 * self.query.limit {
-            let leading = leading_files(std::mem::take(&mut self.files).into_values().collect(), &self.query);
+            let leading =
+                first_files_in_sort_order(std::mem::take(&mut self.files).into_values().collect(), &self.query);
             self.cutoff = leading.last().map(|last| last.sort_value(self.query.order));
             self.files = leading.into_iter().map(|file| (file.object, file)).collect();
         }
     }
 
-    /// Returns the leading files. `copies_of` estimates how many nodes have a key.
+    /// Returns the first `query.limit` files in sort order. `copies_of` estimates how many nodes have a cache key.
     pub(super) fn finish(self, copies_of: impl Fn(&KeyHash) -> u64) -> NodeMatches {
-        let mut files = leading_files(self.files.into_values().collect(), &self.query);
+        let mut files = first_files_in_sort_order(self.files.into_values().collect(), &self.query);
         files.iter_mut().for_each(|file| file.copies = file.keys.iter().map(&copies_of).max().unwrap_or(1));
         NodeMatches { files, total: self.matched_objects.len() as u64 }
     }
 }
 
-/// Returns the leading files of the site, the number of all matching files, and whether that number is exact.
+/// Returns the site's first `query.limit` files in sort order, the number of all matching files, and whether that
+/// number is exact.
 pub(super) fn merge_matches(nodes: Vec<NodeMatches>, query: &ListQuery) -> (Vec<MatchedFile>, u64, bool) {
     let is_exact = nodes.iter().filter(|node| node.total > 0).count() <= 1
         || nodes.iter().all(|node| node.total == node.files.len() as u64);
@@ -144,12 +148,13 @@ pub(super) fn merge_matches(nodes: Vec<NodeMatches>, query: &ListQuery) -> (Vec<
     let mut files = HashMap::new();
     nodes.into_iter().flat_map(|node| node.files).for_each(|file| insert_file(&mut files, file));
     let total = most_on_one_node.max(files.len() as u64);
-    (leading_files(files.into_values().collect(), query), total, is_exact)
+    (first_files_in_sort_order(files.into_values().collect(), query), total, is_exact)
 }
 
-/// Replaces the copies, hits and last use of each file with what the nodes report in `uses`. Unless `uses` covers
-/// `is_every_node`, the estimate of the copies from the inventories remains as a minimum.
-pub(super) fn with_site_use(
+/// Replaces the copies, hits and last use of each file with the values that the nodes report in `uses`. If
+/// `is_every_node` is false, some nodes did not respond, so the earlier estimate of the copies, which is based on the
+/// peers' inventories, remains as a minimum.
+pub(super) fn with_site_wide_usage(
     mut files: Vec<MatchedFile>,
     uses: &[Vec<FileUse>],
     is_every_node: bool,
@@ -175,7 +180,7 @@ pub(super) fn with_site_use(
         hits,
         last_used: used_at,
     };
-    leading_files(files, query).into_iter().map(listed).collect()
+    first_files_in_sort_order(files, query).into_iter().map(listed).collect()
 }
 
 fn insert_file(files: &mut HashMap<ShortObjectId, MatchedFile>, file: MatchedFile) {
@@ -185,7 +190,7 @@ fn insert_file(files: &mut HashMap<ShortObjectId, MatchedFile>, file: MatchedFil
     }
 }
 
-fn leading_files(mut files: Vec<MatchedFile>, query: &ListQuery) -> Vec<MatchedFile> {
+fn first_files_in_sort_order(mut files: Vec<MatchedFile>, query: &ListQuery) -> Vec<MatchedFile> {
     files.sort_by_cached_key(|file| (file.sort_value(query.order), file.url.clone(), file.object));
     if query.is_reversed {
         files.reverse();
@@ -221,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn scan_keeps_only_the_leading_files_and_counts_each_object_once() {
+    fn scan_keeps_the_first_files_in_sort_order_and_counts_each_object_once() {
         for (order, is_reversed, expected) in [
             (ListOrder::Size, false, [10_006, 10_005]),
             (ListOrder::LastUsed, true, [0, 1]),
@@ -238,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn hits_and_copies_include_nodes_on_which_the_file_is_not_leading() {
+    fn hits_and_copies_include_nodes_that_sort_the_file_beyond_the_limit() {
         let query = ListQuery { order: ListOrder::Hits, limit: 1, ..ListQuery::default() };
         let nodes = [[(1, 50), (2, 3)], [(1, 4), (2, 5)]];
         let (files, total, is_exact) = merge_matches(nodes.map(|files| scan(&query, files.into_iter())).into(), &query);
@@ -248,8 +253,8 @@ mod tests {
             for_each_key(i, hits, |entry| uses.push(FileUse::from_entry(entry)));
             uses
         });
-        let listed = with_site_use(files.clone(), &uses, true, &query);
+        let listed = with_site_wide_usage(files.clone(), &uses, true, &query);
         assert_eq!((listed[0].name.as_str(), listed[0].copies, listed[0].hits), ("p000001.deb", 2, 54));
-        assert_eq!(with_site_use(files, &[], true, &query), [], "a file that was evicted meanwhile is dropped");
+        assert_eq!(with_site_wide_usage(files, &[], true, &query), [], "a file that was evicted meanwhile is dropped");
     }
 }
