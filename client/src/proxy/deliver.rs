@@ -39,6 +39,9 @@ pub(super) struct Content {
     /// The length of the prefix of `url` that names the repository. If that prefix seems to contain a token, the node
     /// is bypassed. The rest of the URL is not examined, because digests and commit IDs look like tokens.
     pub(super) repository_length: usize,
+    /// The length in bytes, if the tool has been told one. A tool that has that many bytes may consider the file
+    /// complete, so a node must announce exactly this length.
+    pub(super) length: Option<u64>,
 }
 
 impl Content {
@@ -47,7 +50,7 @@ impl Content {
     pub(super) fn by_digest(digest: Digest, url: Url) -> Self {
         let request = DigestRequest { digest, url };
         let (node_path, DigestRequest { digest, url }) = (request.path_on_node(), request);
-        Self { repository_length: url.as_str().len() - url.path_and_query().len() + 1, digest, url, node_path }
+        Self { repository_length: url.as_str().len() - url.path_and_query().len() + 1, digest, url, node_path, length: None }
     }
 
     fn is_private(&self) -> bool {
@@ -182,6 +185,13 @@ impl Download {
             true => Err(Failure::declined("the URL contains a query string or a token, which is never sent to a node")),
             false => request_from_node(&proxy, Some(&content.url), &content.node_path, headers.clone()).await,
         };
+        let from_node = from_node.and_then(|(node, body)| match content.length {
+            Some(length) if body.length() != Some(length) => {
+                let message = format!("{} has not announced the expected {length} bytes", body.server());
+                Err(Failure::new(FailureKind::WrongDigest, message))
+            }
+            _ => Ok((node, body)),
+        });
         let (source, body) = match from_node {
             Ok((node, body)) => (Source::Node(node), body),
             Err(why_not_node) => {

@@ -50,7 +50,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     match file {
         Some(file) if request.method() == Method::HEAD => file.head_response(),
         Some(file) => {
-            deliver_or_redirect(&proxy, &request, &url, Ok(Content::by_digest(file.digest, url.clone()))).await
+            let content = Content { length: Some(file.size), ..Content::by_digest(file.digest, url.clone()) };
+            deliver_or_redirect(&proxy, &request, &url, Ok(content)).await
         }
         None => match relay_to_hub(&proxy, request, &url).await {
             Ok(response) => response,
@@ -69,7 +70,7 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
     }
     let mut upstream = relay(proxy, request, url).await?;
     if let Some(file) = LargeFile::from_response(&upstream).filter(|_| is_cacheable)
-        && is_public(proxy, &file, url, &headers).await
+        && is_public(proxy, &file, url, &headers).await?
     {
         upstream.body.discard().await;
         let mut response = response::empty(StatusCode::TEMPORARY_REDIRECT);
@@ -90,13 +91,18 @@ async fn relay_to_hub(proxy: &Proxy, mut request: Request, url: &Url) -> Result<
 }
 
 /// Returns whether the Hub offers `file` to a client without the credentials in `headers`.
-async fn is_public(proxy: &Proxy, file: &LargeFile, url: &Url, headers: &HeaderMap) -> bool {
+/// Fails if the Hub gives no clear response. Guessing "private" would send the client to the Hub's storage, where it
+/// could resume a download whose start came from a node.
+async fn is_public(proxy: &Proxy, file: &LargeFile, url: &Url, headers: &HeaderMap) -> Result<bool, Failure> {
     if !headers.contains_key(AUTHORIZATION) && !headers.contains_key(COOKIE) && url.query().is_none() {
-        return true;
+        return Ok(true);
     }
-    let Ok(url) = url.with_path_and_query(&file.path) else { return false };
-    let anonymous = proxy.http.send_to_origin(Method::HEAD, &url, forwarded_headers(headers), None).await;
-    anonymous.is_ok_and(|response| LargeFile::from_response(&response).as_ref() == Some(file))
+    let Ok(url) = url.with_path_and_query(&file.path) else { return Ok(false) };
+    let anonymous = proxy.http.send_to_origin(Method::HEAD, &url, forwarded_headers(headers), None).await?;
+    if anonymous.status.is_server_error() {
+        return Err(Failure::new(FailureKind::NoResponse, format!("the Hub responded with {}", anonymous.status)));
+    }
+    Ok(LargeFile::from_response(&anonymous).as_ref() == Some(file))
 }
 
 /// Returns whether the client restarts a download when its range request gets status 200. Some versions of

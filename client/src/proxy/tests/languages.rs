@@ -7,7 +7,7 @@ use http::Method;
 use imirror_common::digest::Digest;
 use serde_json::json;
 
-use super::mock::{Received, Reply, Tool, World, send, sha256};
+use super::mock::{Fault, Received, Reply, Tool, World, send, sha256};
 use crate::proxy::adapters::Port;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
@@ -53,6 +53,17 @@ async fn public_model_comes_from_the_node_at_its_first_commit_without_the_token(
         world.origin_url(&pinned_model())
     );
     assert!(world.node.requests("/").iter().all(|request| !request.headers().contains_key("authorization")));
+}
+
+#[tokio::test]
+async fn node_that_announces_another_length_than_the_hub_is_bypassed() {
+    let world = World::new().await;
+    let tool = Tool::on_port(Port::HuggingFace, world.settings());
+    let digest = sha256(b"weights");
+    world.origin.serve(&pinned_model(), [Reply::ok("weights")]);
+    world.node.serve(&node_path(&world, &digest, &pinned_model()), [Reply::ok(vec![0; 1 << 20]).with(Fault::Endless)]);
+    let target = format!("/-/file/{}/7{}", digest.hex(), pinned_model());
+    tool.get(&target, &[]).await.assert_delivers(b"weights", "origin");
 }
 
 #[tokio::test]
