@@ -48,7 +48,8 @@ static INDEXES: Mutex<VecDeque<Arc<LoadedIndex>>> = Mutex::const_new(VecDeque::n
 struct LoadedIndex {
     directory: Url,
     loaded_at: Instant,
-    index: Index,
+    /// A failure is kept too, so that the other downloads of an installation do not each wait for it.
+    index: Result<Index, Failure>,
 }
 
 enum Index {
@@ -127,9 +128,9 @@ async fn load_index(
     indexes.truncate(MAX_INDEXES - 1);
     let index = match fetch_packed(proxy, &sibling(directory, "repodata_shards.msgpack.zst")?).await {
         Err(failure) if failure.status().is_some() => {
-            Index::Whole(fetch_packed(proxy, &sibling(directory, "repodata.json.zst")?).await?)
+            fetch_packed(proxy, &sibling(directory, "repodata.json.zst")?).await.map(Index::Whole)
         }
-        shards => Index::Sharded(shards?),
+        shards => shards.map(Index::Sharded),
     };
     let index = Arc::new(LoadedIndex { directory: directory.clone(), loaded_at: Instant::now(), index });
     indexes.push_front(index.clone());
@@ -138,7 +139,7 @@ async fn load_index(
 
 impl LoadedIndex {
     async fn digest_of(&self, proxy: &Proxy, file: &str) -> Result<Option<Digest>, Failure> {
-        let sharded = match &self.index {
+        let sharded = match self.index.as_ref().map_err(Failure::clone)? {
             Index::Whole(repodata) => return Ok(repodata.digest_of(file)),
             Index::Sharded(sharded) => sharded,
         };
