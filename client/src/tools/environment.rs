@@ -45,6 +45,10 @@ pub(super) fn check_proxy_is_kept(machine: &Machine, variables: &Variables, sour
     };
     let proxy = proxy_of(variables);
     ensure!(
+        proxy.is_none_or(|proxy| proxy.starts_with("http://") || !proxy.contains("://")),
+        "{source} sets a SOCKS or HTTPS proxy, and the local proxy supports only http:// proxies"
+    );
+    ensure!(
         proxy.is_none() || proxy == proxy_of(&machine_variables),
         "{source} sets a proxy, which the local proxy would bypass. Set the same https_proxy in {MACHINE_ENVIRONMENT}"
     );

@@ -37,6 +37,7 @@ mod tests;
 
 use anyhow::Result;
 
+pub(crate) use formats::shell::parse_environment_file;
 use machine::Machine;
 use plan::{Edit, OwnedFiles, Plan};
 

@@ -2,17 +2,16 @@
 
 use hyper_util::client::proxy::matcher::Matcher;
 
+use crate::tools::parse_environment_file;
+
 /// Reads the proxy variables from the environment, or else from /etc/environment, which systemd and sudo do not apply.
 pub(in crate::proxy) fn upstream_proxies_of_machine() -> Matcher {
     upstream_proxies(|name| std::env::var(name).ok(), &std::fs::read_to_string("/etc/environment").unwrap_or_default())
 }
 
 fn upstream_proxies(environment: impl Fn(&str) -> Option<String>, file: &str) -> Matcher {
-    let in_file = |name: &str| {
-        let assignments = file.lines().filter_map(|line| line.trim().trim_start_matches("export ").split_once('='));
-        let mut values = assignments.filter(|(key, _)| key.trim() == name).map(|(_, value)| value);
-        values.next_back().map(|value| value.trim().trim_matches(['"', '\'']).to_owned())
-    };
+    let variables = parse_environment_file(file);
+    let in_file = |name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
     let value = |name: &str| {
         let upper_case = name.to_ascii_uppercase();
         let value = environment(name).or_else(|| environment(&upper_case));

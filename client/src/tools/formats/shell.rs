@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-pub(in crate::tools) type Variables = BTreeMap<String, String>;
+pub(crate) type Variables = BTreeMap<String, String>;
 
 /// Parses a file for systemd's `EnvironmentFile=` or for `pam_env`. A value extends to the end of its line, or to its
 /// closing quote.
-pub(in crate::tools) fn parse_environment_file(text: &str) -> Variables {
+pub(crate) fn parse_environment_file(text: &str) -> Variables {
     let text = join_continued_lines(text);
     let mut variables = Variables::new();
     let mut lines = text.lines();
