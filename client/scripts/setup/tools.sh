@@ -290,5 +290,5 @@ stop_removed_units() {
   delete_tool_journal
   [ -e "$root$UNITS/imirror-settings.service" ] || rm -f "$root/run/imirror-settings"
   [ -e "$root$UNITS/imirror-proxy.service" ] ||
-    rm -rf "$root/var/cache/imirror-proxy" "$root/var/cache/private/imirror-proxy"
+    for parent in cache cache/private lib lib/private; do rm -rf "$root/var/$parent/imirror-proxy"; done
 }

@@ -10,7 +10,7 @@ use imirror_common::privacy::{is_private, is_private_mirror_list};
 
 use super::environment::check_login_proxies;
 use super::formats::ini::{Line, LineKind, parse_ini};
-use super::machine::Machine;
+use super::machine::{Content, Machine};
 use super::plan::{Edit, OwnedFiles, Plan, marked_file, proxy_path};
 use super::{PROXY_ADDRESS, Tool};
 
@@ -125,7 +125,12 @@ impl Tool for Remotes {
                     Ok(servers) => remote.list_text(&servers, can_use_proxy && remote.check_cacheable().is_ok()),
                     Err(_) => format!("{}\n", remote.url()),
                 };
-                files.insert(list_path.to_owned(), marked_file(&text));
+                // The remote's URL may contain a password, so the mirror list gets the permissions of its file.
+                let list = match (marked_file(&text), machine.content(&machine.resolve(&path)?)?) {
+                    (Content::File { text, .. }, Some(Content::File { mode, .. })) => Content::File { text, mode },
+                    (list, _) => list,
+                };
+                files.insert(list_path.to_owned(), list);
             }
         }
         Ok(files)

@@ -97,6 +97,7 @@ ExecStart={INSTALL_DIRECTORY}/imirror client proxy --cache-dir /var/cache/imirro
 # If the binary no longer runs, hide the settings of the tools that cannot fall back to upstream.
 ExecStopPost=-+/bin/sh -c '{INSTALL_DIRECTORY}/imirror client --help >/dev/null || rm -f {ACTIVE_SETTINGS}'
 CacheDirectory=imirror-proxy
+StateDirectory=imirror-proxy
 DynamicUser=yes
 MemoryMax=512M
 LimitNOFILE=16384
@@ -233,7 +234,7 @@ fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<Str
 
 /// Deletes what the units have created at run time.
 pub(super) fn remove_runtime_files(machine: &Machine) {
-    for path in [ACTIVE_SETTINGS, "/var/cache/imirror-proxy", "/var/cache/private/imirror-proxy"] {
+    for path in [ACTIVE_SETTINGS, "/var/cache/imirror-proxy", "/var/cache/private/imirror-proxy", "/var/lib/imirror-proxy", "/var/lib/private/imirror-proxy"] {
         // `remove_dir_all` removes a link without following it. The paths usually do not all exist.
         let _ = machine.locate_entry(path).map(std::fs::remove_dir_all);
     }
