@@ -29,18 +29,40 @@ fn competes_like_a_package(capacity: &Capacity, size: u64, by_digest_bytes: u64)
         || size.saturating_add(by_digest_bytes) <= capacity.limit / GUARANTEED_SHARE_DIVISOR
 }
 
+fn is_by_digest(url: &str) -> bool {
+    UsageCategory::from_url(url) == UsageCategory::ByDigest
+}
+
 impl Store {
+    /// Checks whether a download of unknown length may grow by `more` bytes, to `size` bytes.
+    ///
+    /// # Errors
+    /// Fails with `TooLarge` if it has become a very large file by digest that would have to evict something.
+    pub(super) fn check_growth(&self, plan: &ObjectPlan, size: u64, more: u64) -> Result<(), Fault> {
+        if !is_by_digest(plan.url.as_str()) {
+            return Ok(());
+        }
+        let capacity = self.capacity()?;
+        match capacity.surplus(more) == 0 || competes_like_a_package(&capacity, size, self.stored_bytes_by_digest()) {
+            true => Ok(()),
+            false => Err(Fault::new(Cause::TooLarge { limit: size - more })),
+        }
+    }
+
+    fn stored_bytes_by_digest(&self) -> u64 {
+        let usage = self.usage_by_category().into_iter();
+        usage.filter(|(category, _)| *category == UsageCategory::ByDigest).map(|(_, bytes)| bytes).sum()
+    }
+
     /// If `plan` is a very large file requested by digest, frees space for it by evicting only unused objects and other
     /// content requested by digest. Does nothing for any other download. Blocks.
     ///
     /// # Errors
     /// Fails with `TooLarge`, without evicting anything, if that does not free enough space.
     pub(super) fn make_space_for_large_file(&self, plan: &ObjectPlan) -> Result<(), Fault> {
-        let is_by_digest = |url: &str| UsageCategory::from_url(url) == UsageCategory::ByDigest;
         let Some(size) = plan.total.filter(|_| is_by_digest(plan.url.as_str())) else { return Ok(()) };
         let capacity = self.capacity()?;
-        let stored = self.usage_by_category().into_iter().filter(|(category, _)| *category == UsageCategory::ByDigest);
-        let by_digest_bytes = stored.map(|(_, bytes)| bytes).sum::<u64>() + self.reserved_bytes();
+        let by_digest_bytes = self.stored_bytes_by_digest() + self.reserved_bytes();
         let needed = capacity.surplus(size).saturating_sub(self.lock_partials().suspended_bytes());
         if needed == 0 || size > capacity.largest_fit() || competes_like_a_package(&capacity, size, by_digest_bytes) {
             return Ok(());

@@ -272,6 +272,7 @@ impl PartialObject {
         if end > reserved {
             let wanted = if end < RESERVE_STEP { end.next_power_of_two() } else { end.next_multiple_of(RESERVE_STEP) };
             let more = wanted - reserved;
+            self.store.check_growth(&self.plan, wanted, more)?;
             self.store.reserve_more(more).inspect_err(|_| self.store.remember_oversized(self.plan.key, wanted))?;
             self.reserved.fetch_add(more, Ordering::Relaxed);
         }

@@ -70,7 +70,7 @@ impl FilezHasher {
     fn read_head<'b>(&mut self, bytes: &'b [u8]) -> &'b [u8] {
         let length = |head: &[u8]| {
             let bytes: [u8; 4] = head.get(..4)?.try_into().ok()?;
-            Some(PRELUDE_LEN + usize::try_from(u32::from_be_bytes(bytes)).ok()?)
+            Some(PRELUDE_LEN.saturating_add(usize::try_from(u32::from_be_bytes(bytes)).ok()?))
         };
         let wanted =
             if self.head.len() < PRELUDE_LEN { PRELUDE_LEN } else { length(&self.head).unwrap_or(PRELUDE_LEN) };

@@ -191,7 +191,7 @@ impl GoModuleHasher {
         };
         self.unpacked_bytes += unpacked.len() as u64;
         let is_stuck = consumed == 0 && unpacked.is_empty() && !has_ended;
-        if is_stuck || self.unpacked_bytes > MAX_UNPACKED_BYTES {
+        if is_stuck || self.unpacked_bytes.max(self.position) > MAX_UNPACKED_BYTES {
             return None;
         }
         decoder.compressed_bytes += consumed as u64;
