@@ -138,10 +138,6 @@ impl Registry {
         self.0.misbehaviour.lock().unwrap().push((part.into(), failure, times));
     }
 
-    pub fn stop_misbehaving(&self) {
-        self.0.misbehaviour.lock().unwrap().clear();
-    }
-
     /// Returns the requests with this method whose path contains `part`.
     pub fn requests(&self, method: &str, part: &str) -> Vec<RecordedRequest> {
         let seen = self.0.seen.lock().unwrap();

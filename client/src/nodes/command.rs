@@ -57,7 +57,7 @@ impl Command {
     pub fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::Choose { server, except, explain, directory } => {
-                let source = directory.map_or_else(Source::installed, Source::Directory);
+                let source = directory.map_or(Source::Installed, Source::Directory);
                 let choice = choose(&source, &Query { server, except });
                 if explain {
                     writeln!(io::stdout(), "{}", choice.explanation.join("\n"))?;

@@ -43,11 +43,6 @@ pub(super) struct Pin {
 }
 
 impl Source {
-    /// Returns [`Source::Installed`].
-    pub fn installed() -> Self {
-        Self::Installed
-    }
-
     pub(super) fn read(&self) -> anyhow::Result<Settings> {
         let (directory, state) = match self {
             Self::Installed => (Path::new(INSTALL_DIRECTORY), StateFiles::installed()),

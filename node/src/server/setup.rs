@@ -11,7 +11,7 @@ use crate::family::ClientTool;
 /// Returns the manual proxy settings for a package manager, followed by the setup command, which covers more cases.
 pub fn manual_setup(client: &ClientTool, node: &str) -> String {
     format!(
-        "{}# Better, for repositories over https too, and so that this machine goes on without the node:\n# {}\n",
+        "{}# The setup command also covers HTTPS repositories, and falls back to upstream if the node is down:\n# {}\n",
         client.manual_setup.replace("{node}", node),
         command(node)
     )
