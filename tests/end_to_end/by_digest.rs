@@ -9,7 +9,7 @@ use imirror_tests::tls::Authority;
 use imirror_tests::{content, sha256};
 use tempfile::NamedTempFile;
 
-use super::site::{live_node_count, configure_member};
+use super::site::{configure_member, live_node_count};
 
 /// An HTTPS server, and a site of nodes that trust it.
 struct Setting {

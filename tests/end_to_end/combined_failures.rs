@@ -7,7 +7,7 @@ use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Origin, Page};
 
 use super::corrupt_metadata::{corrupt_pages, is_healthy};
-use super::site::{live_node_count, configure_member};
+use super::site::{configure_member, live_node_count};
 
 const FILE_BYTES: usize = 300_000;
 

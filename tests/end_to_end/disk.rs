@@ -9,7 +9,7 @@ use imirror_tests::namespace::Namespace;
 use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
-use super::site::{live_node_count, configure_member};
+use super::site::{configure_member, live_node_count};
 
 /// Starts a node whose cache directory is a small separate file system. The memory cache is small, so hits come from
 /// the disk.

@@ -6,7 +6,7 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use crate::clients::{package_downloaded_by_dnf, dnf_install, rpm_repository, run_command};
+use crate::clients::{dnf_install, package_downloaded_by_dnf, rpm_repository, run_command};
 use crate::repositories::{fetch_metadata, pool_path, publish};
 
 const QUERY: &str = "?repo=lab&arch=x86_64";

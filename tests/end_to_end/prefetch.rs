@@ -8,7 +8,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use super::clients::{apt_install, apt_update, package_downloaded_by_dnf, dnf_install, run_command};
+use super::clients::{apt_install, apt_update, dnf_install, package_downloaded_by_dnf, run_command};
 use super::site::site_with;
 
 const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";

@@ -15,7 +15,7 @@ use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
 use crate::disk::holder_and_full_node;
-use crate::site::{live_node_count, configure_member};
+use crate::site::{configure_member, live_node_count};
 
 /// A certificate authority for test registries, and the directory from which the node reads its certificate.
 struct Fixture {

@@ -10,7 +10,7 @@ use imirror_tests::origin::{Origin, Page};
 use imirror_tests::{content, sha256};
 use tempfile::TempDir;
 
-use super::clients::{apt_get, deb_repository, package_downloaded_by_dnf, dnf_install, rpm_repository, run_command};
+use super::clients::{apt_get, deb_repository, dnf_install, package_downloaded_by_dnf, rpm_repository, run_command};
 use super::site::site_with;
 
 pub(crate) const PACKAGES_PATH: &str = "/d/dists/stable/main/binary-amd64/Packages";

@@ -18,7 +18,7 @@ use imirror_tests::node::{Node, flip_byte, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::{content, sha256};
 
-use super::site::{live_node_count, configure_member};
+use super::site::{configure_member, live_node_count};
 
 const NODE_COUNT: usize = 3;
 const MIRROR_COUNT: usize = 2;

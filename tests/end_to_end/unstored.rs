@@ -7,7 +7,7 @@ use imirror_tests::node::{Node, free_port};
 use imirror_tests::origin::{Misbehaviour, Origin, Page};
 
 use super::repositories::{PACKAGES_PATH, RELEASE_PATH, fetch_metadata, pool_path, publish};
-use super::site::{live_node_count, site_at, configure_member};
+use super::site::{configure_member, live_node_count, site_at};
 
 /// Starts a site of two nodes. The cache of the second is a small file system of its own.
 fn site_with_small_disk(origin: &Origin) -> (Node, Node) {

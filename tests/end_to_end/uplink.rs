@@ -15,7 +15,7 @@ use imirror_tests::origin::{Misbehaviour, Origin, Page};
 use imirror_tests::squid::Squid;
 use imirror_tests::tls::Authority;
 
-use crate::clients::{package_downloaded_by_dnf, dnf_install, find_files, rpm_repository, run_command};
+use crate::clients::{dnf_install, find_files, package_downloaded_by_dnf, rpm_repository, run_command};
 
 const DEB_PATH: &str = "/pool/a_1.0_amd64.deb";
 const ADDRESS: &str = "127.0.0.1";

@@ -50,7 +50,13 @@ impl Content {
     pub(super) fn by_digest(digest: Digest, url: Url) -> Self {
         let request = DigestRequest { digest, url };
         let (node_path, DigestRequest { digest, url }) = (request.path_on_node(), request);
-        Self { repository_length: url.as_str().len() - url.path_and_query().len() + 1, digest, url, node_path, length: None }
+        Self {
+            repository_length: url.as_str().len() - url.path_and_query().len() + 1,
+            digest,
+            url,
+            node_path,
+            length: None,
+        }
     }
 
     fn is_private(&self) -> bool {

@@ -234,7 +234,13 @@ fn systemctl(machine: &Machine, command: &str, arguments: &[&str]) -> Result<Str
 
 /// Deletes what the units have created at run time.
 pub(super) fn remove_runtime_files(machine: &Machine) {
-    for path in [ACTIVE_SETTINGS, "/var/cache/imirror-proxy", "/var/cache/private/imirror-proxy", "/var/lib/imirror-proxy", "/var/lib/private/imirror-proxy"] {
+    for path in [
+        ACTIVE_SETTINGS,
+        "/var/cache/imirror-proxy",
+        "/var/cache/private/imirror-proxy",
+        "/var/lib/imirror-proxy",
+        "/var/lib/private/imirror-proxy",
+    ] {
         // `remove_dir_all` removes a link without following it. The paths usually do not all exist.
         let _ = machine.locate_entry(path).map(std::fs::remove_dir_all);
     }

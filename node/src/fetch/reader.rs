@@ -142,11 +142,7 @@ pub(crate) fn is_store_failure(fault: &Fault) -> bool {
     fault.error_source == ErrorSource::Disk || matches!(fault.cause, Cause::TooLarge { .. })
 }
 
-async fn read_available(
-    download: &Download,
-    range: Range<u64>,
-    needs_memory: bool,
-) -> Result<Option<Bytes>, Fault> {
+async fn read_available(download: &Download, range: Range<u64>, needs_memory: bool) -> Result<Option<Bytes>, Fault> {
     let end = download.wait_until(|| {
         let outcome = download.outcome.get();
         let end = download.readable_until(range.start);

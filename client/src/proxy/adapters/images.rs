@@ -103,7 +103,13 @@ async fn part_of_blob(proxy: &Proxy, request: &Request, url: &Url) -> Result<Res
 
 fn content(url: &Url, digest: Digest) -> Content {
     // Registries take credentials only in headers, so an image's name is not examined for tokens.
-    Content { digest, url: url.clone(), node_path: path_on_node(url).unwrap_or_default(), repository_length: 0, length: None }
+    Content {
+        digest,
+        url: url.clone(),
+        node_path: path_on_node(url).unwrap_or_default(),
+        repository_length: 0,
+        length: None,
+    }
 }
 
 fn invalid(message: &str) -> Failure {

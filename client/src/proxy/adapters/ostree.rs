@@ -49,7 +49,8 @@ async fn handle(proxy: Arc<Proxy>, request: Request) -> Response {
     let result = match listed {
         _ if !is_deliverable(&request) => Err(Failure::declined("only a whole file can be verified")),
         Some((digest, repository_length)) => {
-            let content = Content { digest, url: url.clone(), node_path: url.path_on_cache(), repository_length, length: None };
+            let content =
+                Content { digest, url: url.clone(), node_path: url.path_on_cache(), repository_length, length: None };
             deliver(&proxy, &request, content).await
         }
         None if name == "superblock" => serve_superblock(&proxy, &request, &url).await,

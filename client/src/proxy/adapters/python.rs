@@ -56,8 +56,12 @@ async fn serve_file(proxy: &Arc<Proxy>, request: &Request, url: &Url) -> Result<
     let digest = digest.ok_or_else(|| Failure::declined("the digest of this file is unknown"))?;
     let has_digest_directories = python_file_digest(&split_path(url).0).is_some();
     let repository_length = length_without(url, if has_digest_directories { 4 } else { 1 });
-    deliver(proxy, request, Content { digest, url: url.clone(), node_path: url.path_on_cache(), repository_length, length: None })
-        .await
+    deliver(
+        proxy,
+        request,
+        Content { digest, url: url.clone(), node_path: url.path_on_cache(), repository_length, length: None },
+    )
+    .await
 }
 
 fn digest_in_path(url: &Url) -> Option<Digest> {
