@@ -144,6 +144,6 @@ case ${1:-} in
     mkdir -p "$work" 2>/dev/null && chmod 700 "$work" || exit
     print_edits >"$work/edits" && write_copies || exit
     print_copy_directories
-    if [ -n "${IMIRROR_CHECK:-}" ]; then echo 'imirror: done' >&2; else [ -s "$work/edits" ]; fi
+    if [ -n "${IMIRROR_CHECK:-}" ]; then printf '\nimirror: done\n' >&2; else [ -s "$work/edits" ]; fi
     ;;
 esac
