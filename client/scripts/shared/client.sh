@@ -29,7 +29,7 @@ get() { # SECONDS URL
 run_wget() { # SECONDS ARGUMENT…
   wget_timeout=$1
   shift
-  WGETRC=/dev/null timeout "$wget_timeout" wget "$@"
+  HOME=/nonexistent WGETRC='' timeout "$wget_timeout" wget "$@"
 }
 
 # Sets the proxy, or disables it for URL. `no_proxy` is needed because /etc/wgetrc can also set a proxy.
