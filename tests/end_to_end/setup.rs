@@ -89,7 +89,9 @@ impl Machine {
     pub(super) fn configuration(&self) -> String {
         let places = "/etc/apt /etc/yum.repos.d /etc/dnf /etc/zypp /etc/sysconfig /etc/pacman* /etc/apk /etc/profile.d /usr/local/*bin /usr/local/lib/imirror \
                       /usr/lib/zypp /usr/sbin/apk";
-        self.sh(&format!("find {places} ! -type d -printf '%p %M\\n' -exec sha256sum {{}} \\; 2>/dev/null | sort"))
+        // Hashing large programs would take seconds, so their size and modification time stand for their content.
+        let contents = "\\( -size +1024k -printf '%p %s %T@\\n' -o -exec sha256sum {} + \\)";
+        self.sh(&format!("find {places} ! -type d -printf '%p %M\\n' {contents} 2>/dev/null | sort"))
     }
 }
 
