@@ -162,7 +162,7 @@ exclude_repository() { # REASON
 # Reads $credentials.
 has_password() { # URL
   for saved in $credentials; do
-    case $1 in "${saved%%://*}://${saved#*://*@}"* | "$saved"*) return ;; esac
+    case $1 in "${saved%%://*}://${saved#*://*@}"* | "$saved"*) return 0 ;; esac
   done
   return 1
 }
