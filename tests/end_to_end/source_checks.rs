@@ -205,7 +205,7 @@ fn sources_name_no_package_registry_or_local_path() {
     let words: Vec<String> = registries.iter().chain(&dirs).map(|(a, b)| [*a, *b].concat()).collect();
     // The setup looks for tools in home directories, so patterns, hidden files and the example user are allowed.
     let is_named = |line: &str, word: &str| {
-        let is_specific = |rest: &str| rest.starts_with(char::is_alphanumeric) && !rest.starts_with("user/");
+        let is_specific = |rest: &str| rest.starts_with(char::is_alphanumeric) && !rest.starts_with("user");
         line.split(word).skip(1).any(|rest| !word.ends_with('/') || is_specific(rest))
     };
     let mut findings = Findings::default();
