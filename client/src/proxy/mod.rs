@@ -1,6 +1,6 @@
 //! The local proxy, through which container tools, Python installers and OSTree download.
 //!
-//! An adapter learns from the origin, over HTTPS, which digest a tool needs. [`deliver`] then streams that content from
+//! An adapter learns from the origin, over HTTPS, which digest a tool needs. `deliver` then streams that content from
 //! a node and verifies it, and continues from the origin if the node fails. A tool never talks to a node itself.
 
 mod adapters;

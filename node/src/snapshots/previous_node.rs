@@ -20,7 +20,7 @@ use crate::family::{Class, Classification, classify};
 use crate::os::clock::Timestamp;
 use crate::repository::ExpectedChecksum;
 
-/// The prefix of a peer's query for a checksum. A [`ChecksumQuery`] in JSON follows.
+/// The prefix of a peer's query for a checksum. A `ChecksumQuery` in JSON follows.
 pub const CHECKSUM_QUERY: &str = "checksum ";
 
 /// The maximum number of remembered clients.
