@@ -11,8 +11,8 @@ use imirror_common::site_key::SiteKey;
 
 use super::state::StateFiles;
 use super::transport::HostPort;
+use crate::INSTALL_DIRECTORY;
 
-const INSTALL_DIRECTORY: &str = "/usr/local/lib/imirror";
 /// The maximum number of bytes that are read from a settings file or a state file.
 const MAX_FILE_BYTES: u64 = 256 * 1024;
 /// The maximum number of nodes that are used from the file `site`.

@@ -27,7 +27,7 @@ const MAX_DOCUMENT_BYTES: usize = 4 * 1024 * 1024;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Listen on this loopback address, unless systemd passes sockets (repeatable)
-    #[arg(long, value_name = "[NAME=]ADDRESS", default_value = "127.0.0.1:3143", value_parser = parse_listen_address)]
+    #[arg(long, value_name = "[NAME=]ADDRESS", default_value = crate::PROXY_ADDRESS, value_parser = parse_listen_address)]
     listen: Vec<(Port, SocketAddr)>,
     /// Use this node instead of those from the setup (repeatable)
     #[arg(long = "node", value_name = "HOST:PORT")]

@@ -37,6 +37,7 @@ mod tests;
 
 use anyhow::Result;
 
+use crate::{INSTALL_DIRECTORY, PROXY_ADDRESS};
 pub(crate) use formats::shell::parse_environment_file;
 use machine::Machine;
 use plan::{Edit, OwnedFiles, Plan};
@@ -56,14 +57,8 @@ const TOOLS: &[&dyn Tool] = &[
     &remotes::OSTREE,
 ];
 
-/// The directory in which the setup script installs the binary and its own files.
-const INSTALL_DIRECTORY: &str = "/usr/local/lib/imirror";
-
 /// The first line of every file that the setup creates. Later runs and `--undo` recognise their files by it.
 const MARKER: &str = "# Written by imirror; /usr/local/sbin/imirror-setup --undo deletes it.";
-
-/// The address of the local proxy, as it appears in the settings of tools.
-const PROXY_ADDRESS: &str = "127.0.0.1:3143";
 
 /// A program that can download through the local proxy.
 trait Tool {

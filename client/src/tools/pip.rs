@@ -5,6 +5,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use super::environment::{check_login_proxies, read_login_variables};
 use super::formats::ini::{LineKind, parse_ini};
+use super::installations::checked_host;
 use super::machine::Machine;
 use super::plan::{Edit, Plan, proxy_path};
 use super::{PROXY_ADDRESS, Tool};
@@ -156,8 +157,7 @@ impl PublicIndex {
         let mut literals = call.split(')').next()?.split(['"', '\'']).skip(1).step_by(2);
         let host = literals.next()?.strip_prefix("https://")?.trim_end_matches('/').to_owned();
         let file_host = literals.next()?.to_owned();
-        let is_host_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-'));
-        (is_host_name(&host) && is_host_name(&file_host)).then_some(Self { host, file_host })
+        (checked_host(&host).is_ok() && checked_host(&file_host).is_ok()).then_some(Self { host, file_host })
     }
 
     pub(super) fn proxy_url(&self) -> String {

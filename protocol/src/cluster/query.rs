@@ -230,20 +230,6 @@ impl Cluster {
         names.map(|(name, amount)| (String::from_utf8_lossy(&name).into_owned(), amount)).collect()
     }
 
-    /// Returns the most requested keys in the site, in descending order, with counts in units of [`REQUEST_WEIGHT`].
-    pub fn popular_keys(&self, count: usize) -> Vec<(Key, u64)> {
-        let mut sums: BTreeMap<Key, u64> = BTreeMap::new();
-        for (key, amount) in self.replication.local_popularity().most_requested(self.now, count.max(64)) {
-            *sums.entry(key).or_default() += u64::from(amount);
-        }
-        for (tops, _) in self.top_requests.values().filter(|(_, at)| self.now.since(*at) < TOP_REQUESTS_TTL) {
-            for demand in tops.objects.iter() {
-                *sums.entry(demand.key).or_default() += u64::from(demand.amount);
-            }
-        }
-        top_entries(sums, count)
-    }
-
     /// Returns this node's view of the site.
     pub fn status(&self) -> Status {
         let member = |contact: &Contact| MemberStatus {
