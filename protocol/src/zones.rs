@@ -98,7 +98,8 @@ impl Peer {
         self.report.as_ref().filter(|report| report.is_configured && !report.zone.is_empty()).map(|it| &*it.zone)
     }
 
-    /// Returns the peer's subnet if only a probe can tell whether the peer is in this node's zone.
+    /// Returns the peer's subnet if its bandwidth must be measured to decide whether it is in the local zone. That is
+    /// the case for a peer behind a router with a short round trip, unless both nodes have a configured zone.
     fn subnet_to_probe(&self, own_zone: Option<&str>) -> Option<Subnet> {
         let is_decided_by_name = own_zone.is_some() && self.configured_zone().is_some();
         let is_close = self.path.is_some_and(|path| !path.is_on_link && path.least_round_trip < ROUTED_ROUND_TRIP_MAX);

@@ -47,14 +47,14 @@ write() { # PATH MODE COMMAND…
 }
 
 # Stages a symbolic link as a file of the current family. TARGET must contain `imirror`, which marks the link as ours.
-# Reads $family. Sets $taken like `write`.
+# Reads $family. Sets $taken to PATH instead if that exists and does not belong to imirror.
 write_link() { # PATH TARGET
   { remove "$work/written" && ln -s "$2" "$work/written"; } || no_room
   stage_written "$1"
 }
 
 # Stages $work/written as PATH.
-# Reads $family. Sets $taken like `write`.
+# Reads $family. Sets $taken to PATH instead if that exists and does not belong to imirror.
 stage_written() { # PATH
   if exists "$root$1" && ! is_ours "$1"; then
     taken=$1

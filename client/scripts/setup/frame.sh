@@ -182,7 +182,8 @@ prepare() { # FAMILY
   fi
 }
 
-# Leaves the installed files of the current family exactly as they are. For use in FAMILY_files.
+# Keeps the files that an earlier setup installed for the current package manager or tool. A FAMILY_files function
+# calls this when it cannot write new ones.
 # Sets $is_kept.
 keep_family() {
   is_kept=yes

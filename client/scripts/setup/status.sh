@@ -39,7 +39,7 @@ show_node() {
   fi
 }
 
-# Reports whether one family is cached.
+# Reports whether the downloads of one package manager or tool go through a node.
 # Reads $alive and $known_families. Sets $family, $node, $ready and $why.
 show_family() { # FAMILY
   family=$1 node=$alive ready='' why='' test=${1}_status

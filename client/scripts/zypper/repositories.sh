@@ -131,7 +131,7 @@ encode_parameter() { # TEXT
   case $1 in *[]%\&[]*) text=$(printf '%s\n' "$1" | sed 's/%/%25/g; s/&/%26/g; s/\[/%5B/g; s/]/%5D/g') ;; esac
 }
 
-# Sets $text to the original of an encoded query parameter.
+# Sets $text to the percent-decoded value of a query parameter.
 decode_parameter() { # TEXT
   text=$1
   case $1 in *%*) text=$(printf '%s\n' "$1" | sed 's/%5B/[/g; s/%5D/]/g; s/%26/\&/g; s/%25/%/g') ;; esac

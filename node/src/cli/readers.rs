@@ -39,7 +39,7 @@ pub(super) struct ListArgs {
     /// Sort by this column: names from A, and other columns from the highest or latest value.
     #[arg(long, value_enum, default_value_t, value_name = "COLUMN")]
     sort: ListOrder,
-    /// Reverse the order.
+    /// Reverse the sort order.
     #[arg(long)]
     reverse: bool,
     /// Show at most this many files, up to 1000.

@@ -44,7 +44,7 @@ impl HostNames {
         Self { names: Arc::default(), threads: Arc::new(Semaphore::new(THREADS_MAX as usize)), resolve }
     }
 
-    /// Returns the known name of the client with this address.
+    /// Returns the host name of the client with this IP address, if a reverse DNS lookup has already found one.
     pub(super) fn name_of(&self, address: &str) -> Option<String> {
         self.names.lock().get(&address.parse().ok()?)?.0.clone()
     }

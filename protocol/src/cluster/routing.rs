@@ -32,7 +32,8 @@ pub(super) struct LeaseRequest {
     scope: Scope,
     /// Whether this node already holds the zone's lease.
     has_zone_lease: bool,
-    /// Set once the lease is granted, to the `shared` field of [`Output::Granted`].
+    /// `None` until the download lease is granted. Then whether a coordinator granted it, so that other nodes know of
+    /// the download.
     grant: Option<bool>,
     alias: AliasState,
 }

@@ -31,7 +31,7 @@ pub struct NodeDetails {
     /// The name of the node's zone: the configured name, or else the alphabetically first node name in that zone. It is
     /// never empty.
     pub zone: String,
-    /// Whether the node is in this node's zone.
+    /// Whether the described node is in the same zone as the local node.
     pub is_near: bool,
     /// The rate at which the node can serve clients, in Mbit/s. It is at least 1.
     pub weight: u32,
