@@ -28,6 +28,7 @@ pub(super) fn measure_binary(dir: &Path, objects: u64) {
     node.print_memory("idle");
     node.measure_status();
     node.measure_hits("objects at random", objects);
+    node.measure_list();
     node.print_memory("after that");
     node.measure_verify();
     node.print_memory("after everything was verified");
@@ -120,6 +121,17 @@ impl Node {
         let begun = Instant::now();
         assert!(self.command(&["status"]).output().unwrap().status.success());
         println!("status: page {page:?}, `imirror status` {:?}", begun.elapsed());
+    }
+
+    fn measure_list(&self) {
+        for arguments in
+            [&["list"][..], &["list", "--sort", "size"], &["list", "package-4711"], &["why", "package-4711"]]
+        {
+            let begun = Instant::now();
+            let output = self.command(arguments).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            println!("imirror {}: {:?}", arguments.join(" "), begun.elapsed());
+        }
     }
 
     fn measure_hits(&self, what: &str, objects: u64) {
