@@ -40,6 +40,25 @@ fn metrics(node: &Node) -> Vec<u8> {
 }
 
 #[test]
+fn evicted_packages_are_counted_in_the_metrics() {
+    const PACKAGE_SIZE: u64 = 1_000_000;
+    let origin = Origin::start();
+    let mut node = Node::new(free_port(), &[origin.address()], "").with_variable("IMIRROR_CACHE_SIZE", "8MiB");
+    node.run();
+    for number in 0..12 {
+        let path = format!("/p{number}_1.deb");
+        origin.put(&path, Page::new(vec![number; PACKAGE_SIZE as usize]));
+        assert_eq!(node.get(&origin.url(&path)).status, 200);
+    }
+    node.wait_for(|| {
+        let page = String::from_utf8(metrics(&node)).unwrap();
+        let value = |name| page.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok()).unwrap();
+        let evictions = value("imirror_evictions_total ");
+        evictions > 0 && value("imirror_evicted_bytes_total ") == evictions * PACKAGE_SIZE
+    });
+}
+
+#[test]
 fn metrics_are_in_valid_prometheus_format() {
     let origin = Origin::start();
     let node = Node::start(&[origin.address()], "");

@@ -84,6 +84,8 @@ impl Operations for Components {
                 objects: usage.objects,
                 bytes: usage.bytes,
                 limit_bytes: usage.limit_bytes,
+                evictions: usage.evictions,
+                evicted_bytes: usage.evicted_bytes,
                 shares: shares.map(|(share, bytes)| (share.label().to_owned(), bytes)).collect(),
             },
             traffic,

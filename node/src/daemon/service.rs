@@ -105,6 +105,7 @@ mod tests {
             bytes: 3 << 29,
             limit_bytes: 50 << 30,
             evictions: 0,
+            evicted_bytes: 0,
             degraded: degraded.map(ToOwned::to_owned),
         }
     }

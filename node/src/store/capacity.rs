@@ -321,6 +321,7 @@ impl Store {
             committed => committed.inspect_err(|_| self.0.index.clear_pending(&batch))?,
         }
         self.0.evictions.fetch_add(evicted, Ordering::Relaxed);
+        self.0.evicted_bytes.fetch_add(freed, Ordering::Relaxed);
         Ok(freed)
     }
 

@@ -150,6 +150,7 @@ struct StoreInner {
     location: RwLock<CacheLocation>,
     degraded: Mutex<Option<String>>,
     evictions: AtomicU64,
+    evicted_bytes: AtomicU64,
     large: LargeObjects,
     scanning: AtomicBool,
     /// Held while the cache directory is being scanned.
@@ -195,7 +196,10 @@ pub struct StoreUsage {
     pub objects: u64,
     pub bytes: u64,
     pub limit_bytes: u64,
+    /// The number of objects evicted since the store was opened.
     pub evictions: u64,
+    /// The total size of the objects evicted since the store was opened.
+    pub evicted_bytes: u64,
     /// The reason why new files are not being cached, or why cached files may not be found.
     pub degraded: Option<String>,
 }
@@ -245,6 +249,7 @@ impl Store {
             location: RwLock::new(CacheLocation::capture(&options.dir)),
             degraded: Mutex::default(),
             evictions: AtomicU64::new(0),
+            evicted_bytes: AtomicU64::new(0),
             large: LargeObjects::default(),
             scanning: AtomicBool::new(!clean || !had_index),
             reading: Mutex::default(),
@@ -289,6 +294,7 @@ impl Store {
             bytes: self.evictable_bytes() + self.unevictable_bytes(),
             limit_bytes: self.limit_bytes(),
             evictions: self.0.evictions.load(Ordering::Relaxed),
+            evicted_bytes: self.0.evicted_bytes.load(Ordering::Relaxed),
             degraded: self
                 .lock_degraded_reason()
                 .clone()

@@ -49,6 +49,18 @@ fn write_info_metrics(page: &mut MetricsPage, status: &Status, health: &Health) 
         "Maximum size of the cache in bytes.",
         status.cache.limit_bytes,
     );
+    page.write_value(
+        "imirror_evictions_total",
+        "counter",
+        "Objects evicted to free disk space.",
+        status.cache.evictions,
+    );
+    page.write_value(
+        "imirror_evicted_bytes_total",
+        "counter",
+        "Bytes evicted to free disk space.",
+        status.cache.evicted_bytes,
+    );
     page.write_value("imirror_flights", "gauge", "Downloads in progress.", status.downloads.len());
     page.write_value(
         "imirror_flight_readers",

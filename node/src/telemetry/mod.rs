@@ -119,8 +119,6 @@ pub struct Telemetry {
     bytes_tunnelled: Counter,
     revalidations: Counter,
     client_aborts: Counter,
-    evictions: Counter,
-    bytes_evicted: Counter,
     faults: LabelCounter,
     icp_responses: LabelCounter,
     icp_refused: LabelCounter,
@@ -166,8 +164,6 @@ impl Telemetry {
                 "imirror_client_aborts_total",
                 "Requests whose client disconnected before the response was complete.",
             ),
-            evictions: Counter::new("imirror_evictions_total", "Objects evicted to free disk space."),
-            bytes_evicted: Counter::new("imirror_evicted_bytes_total", "Bytes evicted to free disk space."),
             faults: LabelCounter::new("imirror_faults_total", "Errors, by cause.", "cause", &CAUSES),
             icp_responses: LabelCounter::new(
                 "imirror_icp_answers_total",
@@ -189,7 +185,7 @@ impl Telemetry {
     }
 
     /// Returns all counters, for export to Prometheus.
-    fn metrics(&self) -> [&dyn Metric; 13] {
+    fn metrics(&self) -> [&dyn Metric; 11] {
         // The pattern is exhaustive, so that adding a field causes a compile error here.
         let Self {
             requests,
@@ -200,8 +196,6 @@ impl Telemetry {
             bytes_tunnelled,
             revalidations,
             client_aborts,
-            evictions,
-            bytes_evicted,
             faults,
             icp_responses,
             icp_refused,
@@ -219,8 +213,6 @@ impl Telemetry {
             bytes_tunnelled,
             revalidations,
             client_aborts,
-            evictions,
-            bytes_evicted,
             faults,
             icp_responses,
             icp_refused,
@@ -333,12 +325,6 @@ impl Telemetry {
     /// Counts a revalidation of a cached object with upstream.
     pub fn count_revalidation(&self) {
         self.revalidations.add(1);
-    }
-
-    /// Counts an object that was evicted to free disk space.
-    pub fn count_eviction(&self, bytes: u64) {
-        self.evictions.add(1);
-        self.bytes_evicted.add(bytes);
     }
 
     /// Counts and records a fault that did not end a client response, such as a refused request, a failed background

@@ -105,7 +105,7 @@ impl Status {
                 clients_of_absent_nodes: vec![],
                 neighbours: vec![],
             },
-            cache: Cache { objects: 4711, bytes: 12 << 30, limit_bytes: 50 << 30, shares: BTreeMap::new() },
+            cache: Cache { objects: 4711, bytes: 12 << 30, limit_bytes: 50 << 30, ..Cache::default() },
             traffic: Traffic {
                 requests: 1000,
                 hits: 800,
@@ -300,6 +300,12 @@ pub struct Cache {
     pub objects: u64,
     pub bytes: u64,
     pub limit_bytes: u64,
+    /// The number of objects evicted since the node started.
+    #[serde(default)]
+    pub evictions: u64,
+    /// The total size of the objects evicted since the node started.
+    #[serde(default)]
+    pub evicted_bytes: u64,
     /// The cached bytes by kind of content: `distributions`, `images`, `Python` or `OSTree`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shares: BTreeMap<String, u64>,
